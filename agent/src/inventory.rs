@@ -27,8 +27,8 @@ mod topology;
 
 /// What every agent offers, whatever its machine and settings, so no new request names these.
 ///
-/// Agents still advertise them, because a replica of 0.7.0 does check. Stored placement requests also name them,
-/// and fit only a node that offers them.
+/// Agents still advertise them, because stored placement requests name them, and fit only a node that offers them. A
+/// replica of 0.8.0 also checks for `release.0.8`.
 pub const BASELINE: &[&str] = &[
     "plan.v1",
     "assignments",
@@ -56,6 +56,7 @@ pub const BASELINE: &[&str] = &[
     "compose-leftovers.v1",
     "backup-deletion.v1",
     "kvm-requests.v1",
+    "release.0.8",
 ];
 
 /// The inventory without driver capabilities.
@@ -123,7 +124,7 @@ fn offered(config: &Config, drivers: &[SharedDriver]) -> Vec<String> {
     }
     names.extend(BASELINE.iter().copied().map(str::to_owned));
 
-    let mut all = BTreeSet::from([Capability::PresentRelease, Capability::Runners]);
+    let mut all = BTreeSet::from([Capability::Runners]);
     all.extend(features::capabilities(config, drivers));
     all.extend(docker::allowed_capabilities(config));
     // An agent whose settings are invalid has not started.

@@ -83,7 +83,7 @@ async fn hello(gateway: &Fake, count: usize) {
         .await;
 }
 
-/// What an agent reports on every machine. A replica of 0.7.0 checks for these strings.
+/// What an agent reports on every machine. Stored placement requests name these strings.
 const OFFERED: &[&str] = &[
     "process",
     "process.secrets",
@@ -117,8 +117,8 @@ const OFFERED: &[&str] = &[
     "compose-leftovers.v1",
     "backup-deletion.v1",
     "kvm-requests.v1",
-    "runners.v1",
     "release.0.8",
+    "runners.v1",
 ];
 
 #[tokio::test(flavor = "multi_thread")]

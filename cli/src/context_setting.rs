@@ -1,4 +1,4 @@
-//! A setting of contexts that has a file of its own, because release 0.7.0 refuses a context file with an unknown field.
+//! A setting of contexts that has a file of its own, because the CLI refuses a context file with an unknown field.
 
 use std::{collections::BTreeMap, fs, io, marker::PhantomData, path::Path};
 

@@ -357,7 +357,6 @@ impl<R: AsyncRuntime> Parts<R> {
 
     fn door(&self, leadership: &Arc<Leadership>) -> Arc<dyn Door> {
         Arc::new(Doorkeeper {
-            peers: self.peers.clone(),
             identity: self.identity.clone(),
             published: self.published.clone(),
             leadership: leadership.clone(),

@@ -7,7 +7,6 @@ use palisade_cli::output::failure::chain;
 use palisade_contract::{
     Catalog, Check, Code, Context, Error, Finding, Method, MethodContext, Module, Nothing,
     Problems, Reconciler, Resource, Result, Severity, Verb, api, method::ByteStream,
-    release::cluster_runs_present,
 };
 use palisade_raft::backup::{BackupError, BackupKey, Encoder, FORMAT};
 use palisade_state::{Declared, View};
@@ -148,10 +147,7 @@ fn backup(
         }
         // Always read linearizably, so that a backup contains every write acknowledged before it.
         let view = cx.context.store.linearizable().await?;
-        let is_encrypted = match input.format {
-            Some(format) => format == FORMAT,
-            None => source.requires_encryption || cluster_runs_present(&view),
-        };
+        let is_encrypted = input.format.is_none_or(|format| format == FORMAT);
         let status = cx.context.store.status();
         let revision = view.revision();
         let draft = source.draft(&status, view, cx.context.rt.wall_ms());

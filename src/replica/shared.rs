@@ -4,7 +4,6 @@ use std::{fs, io, path::Path, time::Duration};
 
 use palisade_contract::{
     Context,
-    release::cluster_runs_present,
     replica_settings::{ReplicaSettings, SETTINGS},
 };
 use serde_json::{Value, json};
@@ -70,7 +69,7 @@ pub(crate) fn adopt(
     Ok((config, files))
 }
 
-/// Records this replica's settings. During an upgrade it waits, because an older replica does not know their table.
+/// Records this replica's settings. It retries until that succeeds.
 pub(crate) async fn record(cx: &Context, settings: &ReplicaSettings) {
     let key = cx.store.replica().to_string();
     let wanted = Some(settings).filter(|settings| !settings.0.is_empty());
@@ -81,15 +80,13 @@ pub(crate) async fn record(cx: &Context, settings: &ReplicaSettings) {
             return;
         }
 
-        if cluster_runs_present(&view) {
-            let written = cx.commit(|tx| match wanted {
-                Some(settings) => Ok(tx.put(&SETTINGS, &key, settings)?),
-                None => Ok(tx.delete(&SETTINGS, &key)?),
-            });
-            match written.await {
-                Ok(_) => return,
-                Err(error) => tracing::info!(%error, "cannot record this replica's settings yet"),
-            }
+        let written = cx.commit(|tx| match wanted {
+            Some(settings) => Ok(tx.put(&SETTINGS, &key, settings)?),
+            None => Ok(tx.delete(&SETTINGS, &key)?),
+        });
+        match written.await {
+            Ok(_) => return,
+            Err(error) => tracing::info!(%error, "cannot record this replica's settings yet"),
         }
         cx.rt.sleep(RETRY).await;
     }

@@ -381,9 +381,6 @@ impl Session {
             hash: snapshot.hash,
             fence: Some(snapshot.fence.to_wire()),
             status: Some(snapshot.status),
-            // A replica of 0.7.0 sends no commands and opens no tunnels without these.
-            takes_commands: true,
-            serves_access: true,
             lacks_sections: self.engine.sections().current() == Default::default(),
         }
     }

@@ -44,7 +44,7 @@ const PENDING_AFTER: Duration = Duration::from_secs(1);
 const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 /// Each node that keeps an upload is tried twice.
 const ATTEMPTS: usize = 4;
-/// The later ones ask for the whole upload, because an agent of 0.7.0 cannot send differences.
+/// The later ones ask for the whole upload, in case the differences are what fails.
 const ATTEMPTS_WITH_BASE: usize = 2;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(300);
 

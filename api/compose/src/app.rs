@@ -67,7 +67,8 @@ pub struct Options {
     pub is_copy: bool,
     /// The command line asks for a preview.
     pub is_preview: bool,
-    /// Whether the values of all variables are [confidential](App::confidential), and not only those of the app's.
+    /// Whether the values of all variables are [confidential](App::confidential), and not only those of the app's. Only
+    /// the cluster can hide them.
     pub hides_all_variables: bool,
     /// Makes each mounted directory within another a part of that one's volume, except those that have volumes of these
     /// short names. `None` keeps all separate.
@@ -75,12 +76,12 @@ pub struct Options {
     /// The app of which this one is a copy.
     pub original: Option<String>,
     /// The addresses that `x-palisade.routes` may open although a Traefik middleware may protect them. `None` allows all.
-    /// One that ends with `*` is that of a protected route which is deployed already.
+    /// One that ends with `*` is that of a protected route which is deployed already. At other addresses, Traefik labels
+    /// are refused if their routes could protect less than Traefik does.
     pub open_addresses: Option<BTreeSet<String>>,
-    /// Whether to refuse Traefik labels whose routes could protect less than Traefik does, except at `open_addresses`.
-    pub refuses_lost_protections: bool,
-    /// Leaves out what replicas and agents of 0.7.0 cannot run.
-    pub for_older_nodes: bool,
+    /// The cluster does not keep the project, so no service could keep its earlier form. This leaves out what such a form
+    /// lacks: owners of files, written files, the node's time zone and `addSlash`.
+    pub for_unkept_project: bool,
     /// Which labels may reach the containers. `None` allows all.
     pub label_limit: Option<crate::LabelLimit>,
 }

@@ -68,7 +68,7 @@ impl<'a, 's> Files<'a, 's> {
         match self.read(source)? {
             Entry::File { bytes, is_executable } => {
                 let variables = self.context.variables;
-                let can_own = self.context.target.is_app() && !variables.options.for_older_nodes;
+                let can_own = self.context.target.is_app() && !variables.options.for_unkept_project;
                 let private = variables.host.private(source).filter(|_| can_own);
                 let mode = private.map(|private| private.mode).or(is_executable.then_some(0o755));
                 self.add_bytes(source, target, bytes, mode)?;
@@ -216,10 +216,9 @@ impl<'a, 's> Files<'a, 's> {
         if !self.context.target.is_app() {
             return node
                 .warn("has no effect outside an app: the file belongs to the service's user");
-        } else if self.context.variables.options.for_older_nodes {
+        } else if self.context.variables.options.for_unkept_project {
             return node.warn(
-                "has no effect until the cluster keeps this project, and all its machines are upgraded: the file \
-                 belongs to the service's user",
+                "has no effect until the cluster keeps this project: the file belongs to the service's user",
             );
         }
         let Some(id) = text.parse::<i32>().ok().filter(|id| *id >= 0) else {

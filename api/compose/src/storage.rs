@@ -416,7 +416,7 @@ impl<'a> Storage<'a, '_> {
         }
         if is_app && mount.source == target && matches!(target, "/etc/localtime" | "/etc/timezone")
         {
-            if variables.options.for_older_nodes {
+            if variables.options.for_unkept_project {
                 item.warn(
                     "is left out, so the container has its image's time zone; set TZ instead",
                 );

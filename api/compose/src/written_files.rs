@@ -49,7 +49,7 @@ impl WritableFiles {
         let Some(name) = self.0.get(&file.source) else { return };
         let is_per_node = service.spec["mode"] == "perNode"
             || service.node.value[extension::KEY]["mode"] == "perNode";
-        if is_per_node || variables.options.for_older_nodes {
+        if is_per_node || variables.options.for_unkept_project {
             return file.keep_read_only();
         }
 

@@ -20,7 +20,6 @@ use crate::{
     context::Context,
     error::Result,
     id::{NodeId, is_name},
-    release::cluster_runs_present,
 };
 
 /// The maximum size of a secret, in bytes.
@@ -145,7 +144,7 @@ pub fn credential_of(
     secret: &SecretRef,
 ) -> Result<Option<String>> {
     // No spec can name a credential that a module owns.
-    if is_kept(&secret.secret) || !cluster_runs_present(view) {
+    if is_kept(&secret.secret) {
         return Ok(None);
     }
     cx.modules()

@@ -40,8 +40,6 @@ pub enum Capability {
     RootProcesses,
     /// Its `process` driver runs the copies of a task in a runner.
     Runners,
-    /// It runs the present release. Each new field of a task, section or command needs this.
-    PresentRelease,
 }
 
 impl Capability {
@@ -64,7 +62,6 @@ impl Capability {
             Self::Subpaths => "subpaths.v1",
             Self::RootProcesses => "root-processes.v1",
             Self::Runners => "runners.v1",
-            Self::PresentRelease => "release.0.8",
         }
     }
 }

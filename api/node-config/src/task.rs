@@ -49,7 +49,7 @@ pub use Task as InstanceOptions;
 impl Task {
     /// What its agent must support besides the driver, derived from the fields that it and its companions use.
     ///
-    /// An agent ignores a field that it does not know. So each new field needs [`Capability::PresentRelease`] here, and
+    /// An agent ignores a field that it does not know. So each new field needs the capability of its release here, and
     /// a test fails until it does.
     #[must_use]
     pub fn needs(&self) -> BTreeSet<Capability> {
@@ -57,8 +57,6 @@ impl Task {
         let has_private_ports = !settings.private_ports.is_empty();
         let own = [
             (settings.cluster_network, Capability::Network),
-            (!settings.shared_files.is_empty(), Capability::PresentRelease),
-            (settings.container.node_time_zone, Capability::PresentRelease),
             (has_private_ports && !settings.cluster_network, Capability::PrivatePorts),
             (!settings.container.device_requests.is_empty(), Capability::DeviceRequests),
             (
@@ -71,14 +69,6 @@ impl Task {
                 Capability::InstantSnapshots,
             ),
             (settings.mounts.values().any(|mount| mount.subpath.is_some()), Capability::Subpaths),
-            (
-                settings.mounts.values().any(|mount| mount.size_bytes_min.is_some()),
-                Capability::PresentRelease,
-            ),
-            (
-                settings.mounts.values().any(|mount| mount.uid.is_some() || mount.gid.is_some()),
-                Capability::PresentRelease,
-            ),
         ];
         let own = own.into_iter().filter_map(|(is_used, one)| is_used.then_some(one));
         own.chain(self.companions.iter().flat_map(|one| one.options.needs())).collect()

@@ -138,8 +138,7 @@ impl From<UploadId> for String {
 }
 
 /// The mount with which a pull gets a successor's seed ready while the old instance still runs. It must not count as a
-/// user of the seed's volume, so it has that volume's id in place of a name. It needs
-/// [`PresentRelease`](crate::Capability::PresentRelease).
+/// user of the seed's volume, so it has that volume's id in place of a name.
 #[must_use]
 pub fn staged_mount(mount: &Mount) -> Mount {
     Mount {

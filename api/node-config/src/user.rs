@@ -14,8 +14,6 @@ pub const CHECKED_LABEL: &str = "palisade.checked-user";
 pub const CHECKED_PREFIX: &str = "checked:";
 
 /// The `user` in a node's stored spec for a process that names this one, or none.
-///
-/// The default is a plain number, so that an agent of 0.7.0 does not run the process as root either.
 #[must_use]
 pub fn of_process(named: &str) -> String {
     if named.is_empty() { DEFAULT_UID.to_string() } else { format!("{CHECKED_PREFIX}{named}") }

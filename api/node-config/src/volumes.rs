@@ -144,8 +144,7 @@ pub enum Work {
     Fill { volume: String, source: String, snapshot: Option<String> },
     /// Deletes these snapshots of all the node's volumes. That ends their captures and pauses, if any are under way.
     Discard { snapshots: Vec<String> },
-    /// Notes that these snapshots are in the trash, so that they go first for space. It needs
-    /// [`crate::Capability::PresentRelease`].
+    /// Notes that these snapshots are in the trash, so that they go first for space.
     Trash { snapshots: Vec<String> },
     /// Adds the tenant's uploads with these digests to its [`UPLOADS_REPOSITORY`], unless they are there.
     SaveUploads { store: String, digests: Vec<String> },
@@ -170,8 +169,7 @@ pub enum Work {
         /// An admin has asked for it, so it also prunes a store that has no space left.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_purge: bool,
-        /// The ids of the backups whose time in the trash is over. It deletes no others, unless this is absent. An
-        /// agent of 0.7.0 ignores it.
+        /// The ids of the backups whose time in the trash is over. It deletes no others, unless this is absent.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         due: Option<Vec<String>>,
     },
@@ -407,7 +405,7 @@ pub enum Transfer {
     /// It sends one pass of a move. See [`Work::Copy`].
     Pass { volume: String, is_used: bool, is_last: bool },
     /// It sends a path of a volume to a user. With `is_of_one_moment`, it captures the path first if an instance runs with
-    /// the volume. An agent of 0.7.0 ignores that.
+    /// the volume.
     Export {
         volume: String,
         path: String,

@@ -22,7 +22,7 @@ pub const PULL_ONLY: &str = "docker.pull";
 /// What a driver must understand of a task. Each level includes the earlier ones. An agent offers its drivers under one
 /// name for each level, so it never gets a task whose fields it would ignore.
 ///
-/// There will be no more levels: a new field needs [`PresentRelease`](crate::Capability::PresentRelease).
+/// There will be no more levels: a new field needs the [capability](crate::Capability) of its release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     /// A command and its environment.

@@ -224,12 +224,6 @@ pub struct Hello {
     pub fence: ::core::option::Option<Fence>,
     #[prost(message, optional, tag = "8")]
     pub status: ::core::option::Option<Status>,
-    /// Always true. Without it, a replica of 0.7.0 sends no commands.
-    #[prost(bool, tag = "9")]
-    pub takes_commands: bool,
-    /// Always true. Without it, a replica of 0.7.0 asks for no tunnels and no usage.
-    #[prost(bool, tag = "50")]
-    pub serves_access: bool,
     /// Its spec has no sections. An earlier release may have dropped them when it saved the spec.
     #[prost(bool, tag = "90")]
     pub lacks_sections: bool,

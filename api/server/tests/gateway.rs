@@ -569,12 +569,12 @@ async fn an_agent_before_the_window_gets_a_goodbye_and_keeps_its_identity() {
     let node = agent::joined(&world).await;
     let hello = |version: &str| Hello { agent_version: version.to_owned(), ..Hello::default() };
 
-    let mut refused = agent::try_open(&world, &node, hello("0.6.0")).await.unwrap();
+    let mut refused = agent::try_open(&world, &node, hello("0.7.0")).await.unwrap();
     let Some(Msg::Goodbye(goodbye)) = refused.next().await else { panic!("no goodbye") };
-    assert!(goodbye.reason.contains("node n1 runs 0.6.0"), "{}", goodbye.reason);
+    assert!(goodbye.reason.contains("node n1 runs 0.7.0"), "{}", goodbye.reason);
     assert!(goodbye.reason.contains("cluster upgrade --apply"), "{}", goodbye.reason);
     assert!(!goodbye.revoked && !goodbye.quarantined, "GATE-13");
     assert_eq!(session_of(&world, &node), None);
 
-    agent::open(&world, &node, hello("0.7.0")).await.unwrap();
+    agent::open(&world, &node, hello("0.8.0")).await.unwrap();
 }

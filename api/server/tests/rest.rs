@@ -489,10 +489,10 @@ async fn only_a_cli_before_the_window_is_refused() {
     let get =
         |agent: &'static str| world.api("GET", "/widgets/a").header("user-agent", agent).send();
 
-    let refused = get("palisade/0.6.0").await;
+    let refused = get("palisade/0.7.0").await;
     assert_eq!(refused.code(), "INVALID_STATE");
-    assert!(refused.json()["detail"].as_str().unwrap().starts_with("this CLI runs 0.6.0"));
-    for agent in ["palisade/0.7.0", "palisade/0.99.0", "curl/0.6.0", "palisade-sdk/0.1.0"] {
+    assert!(refused.json()["detail"].as_str().unwrap().starts_with("this CLI runs 0.7.0"));
+    for agent in ["palisade/0.8.0", "palisade/0.99.0", "curl/0.6.0", "palisade-sdk/0.1.0"] {
         assert_eq!(get(agent).await.status, 200, "{agent}");
     }
 }

@@ -30,7 +30,7 @@ use palisade_contract::{
     node::{Condition, FileSystem, HostFacts, Node, NodePhase, NodeSession},
     ports::{JoinRequest, Nodes},
 };
-use palisade_state::{Role, Runtime, Tx, View, command::Finish, memory::MemoryStore};
+use palisade_state::{Role, Runtime, Table, Tx, View, command::Finish, memory::MemoryStore};
 use serde_json::Value;
 
 pub use crate::call::{Call, Outcome};
@@ -336,19 +336,40 @@ impl Bench {
         palisade_state::Store::view(&*self.store)
     }
 
-    /// Makes changes while a replica runs 0.7.0, so that they are stored as that release stores them.
-    pub fn before_upgrade(&self, change: impl FnOnce()) {
-        use palisade_state::command::{Kind, ReplicaReport};
+    /// Changes the JSON of each row of a table, to give it the form that an earlier release stored. The indexes stay as
+    /// they are.
+    #[track_caller]
+    pub fn rewrite_rows(&self, table: &'static str, change: impl Fn(&mut Value)) {
+        let table = Table::<String, Value>::new(table, &[]);
+        let mut changed = Vec::new();
+        for (key, row) in table.all(&self.view()).expect("the rows") {
+            let mut value = row.value.clone();
+            change(&mut value);
+            if value != row.value {
+                changed.push((key, value));
+            }
+        }
+        assert!(!changed.is_empty(), "no row of {} has changed", table.name());
 
-        let report = |version: &str| {
-            let format_max = self.view().format();
-            let version = version.to_owned();
-            let report = ReplicaReport { replica: 1, format_max, version, ..Default::default() };
-            self.store.apply(Kind::Report(report).into()).expect("a report");
-        };
-        report("0.7.0");
-        change();
-        report(env!("CARGO_PKG_VERSION"));
+        self.commit(|tx| {
+            changed.iter().try_for_each(|(key, value)| Ok(tx.put(&table, key, value)?))
+        });
+    }
+
+    /// Removes each field of this name, at any depth, from the rows of a table. See [`Bench::rewrite_rows`].
+    #[track_caller]
+    pub fn remove_field(&self, table: &'static str, field: &str) {
+        fn remove(value: &mut Value, field: &str) {
+            match value {
+                Value::Object(fields) => {
+                    fields.remove(field);
+                    fields.values_mut().for_each(|inner| remove(inner, field));
+                }
+                Value::Array(items) => items.iter_mut().for_each(|inner| remove(inner, field)),
+                _ => {}
+            }
+        }
+        self.rewrite_rows(table, |row| remove(row, field));
     }
 
     /// A ready node of pool `default` with so many threads and bytes; ports 20000 to 20099.

@@ -30,7 +30,7 @@ const WANTED: u8 = 3;
 const PLAIN: u8 = 4;
 /// The same, compressed with DEFLATE. Each message is compressed by itself.
 const DEFLATED: u8 = 5;
-/// The first byte of a message with a part of a signature. A sender of 0.7.0 ends the transfer when it gets one.
+/// The first byte of a message with a part of a signature.
 const SIGNATURE: u8 = 6;
 
 fn data(kind: u8, payload: &[u8]) -> Data {

@@ -61,7 +61,7 @@ async fn probe(client: &Client, address: &Address) -> Probed {
     let call = Call::get(format!("{BASE}/cluster/links")).local();
     let (readiness, tested) =
         join(client.ask(address, "/readyz"), client.call_at(address, &call, LINKS_LIMIT)).await;
-    // A replica of 0.7.0 has no such route. Its links stay unknown, like those of one that does not respond.
+    // The links of a replica that does not respond stay unknown.
     let links = tested.ok().and_then(|answer| Vec::deserialize(answer.body.get("links")?).ok());
     (contact(readiness), links.unwrap_or_default())
 }

@@ -6,7 +6,7 @@ use semver::Version;
 pub const PRESENT: &str = env!("CARGO_PKG_VERSION");
 
 /// The oldest release whose replicas, agents and CLI work with this one.
-pub const OLDEST: &str = "0.7.0";
+pub const OLDEST: &str = "0.8.0";
 
 /// Whether `version` is an earlier release than `other`. Builds of one release, such as `1.2.0+git`, are equal.
 ///
@@ -39,7 +39,7 @@ pub enum Peer<'a> {
 }
 
 impl Peer<'_> {
-    /// Why it is refused, and how to upgrade it. A replica that is too old does not send its release.
+    /// Why it is refused, and how to upgrade it. A replica before 0.8.0 does not send its release.
     #[must_use]
     pub fn refusal(self, version: Option<&str>) -> String {
         format!("{}; {}", self.problem(version), self.remedy())
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn only_a_release_before_the_window_is_too_old() {
-        assert!(is_too_old("0.1.0") && is_too_old("0.6.9"));
+        assert!(is_too_old("0.1.0") && is_too_old("0.7.9"));
         for version in [OLDEST, PRESENT, "0.99.0", "", "simulated"] {
             assert!(!is_too_old(version), "{version}");
         }

@@ -63,7 +63,7 @@ pub struct Condition {
 }
 
 impl AppRecord {
-    /// Its condition, or its own state if a replica of the last release has sent it.
+    /// Its condition, or its own state if the record has none.
     #[must_use]
     pub fn condition(&self) -> Condition {
         self.condition.clone().unwrap_or_else(|| Condition {

@@ -203,7 +203,7 @@ fn choose(
         let message = format!("the volume {name} is {other}, but the app's data is in {volume}");
         let harm = Harm::new(HarmKind::StrandData, format!("volume/{volume}"), message);
         harms.push(harm.hint("to keep that data, give the volume a `name` that no other has"));
-        // During an upgrade the harm is a warning, which must not switch the data.
+        // Only consent switches the data, also where the harm is a mere warning.
         if !choices.may_strand {
             return Ok(volume.clone());
         }

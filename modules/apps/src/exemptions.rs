@@ -34,10 +34,6 @@ impl Exempt {
         resolved: &Resolved,
     ) -> Result<Self> {
         let view = tx.view().clone();
-        if exemptions::of_new(&view).is_none() {
-            return Ok(Self(None));
-        }
-
         let mut admitted = Vec::new();
         let workloads = resolved.workloads.iter().map(|item| (&item.member, &item.spec.spec));
         let steps = resolved.steps.iter().map(|item| (&item.member, &item.spec));

@@ -170,7 +170,7 @@ pub struct AppRecord {
     pub network: Network,
     /// How its newest deploy has ended, and whether its workloads are as they were asked to be.
     pub state: AppState,
-    /// What to show. It also knows a stopped app, and a crash loop between its crashes. A 0.7.0 replica omits it.
+    /// What to show. It also knows a stopped app, and a crash loop between its crashes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<Condition>,
     /// What runs, if its newest deploy was cancelled and every change since the last successful one was taken back.
@@ -272,7 +272,7 @@ pub struct MemberRecord {
     /// A workload's phase, the state of a step's last run, or `scheduled`. It is `missing` for a workload or schedule
     /// that does not exist, and `pending` for a step that has not run.
     pub state: String,
-    /// For a workload that exists, what to show in place of `state`. A 0.7.0 replica omits it.
+    /// For a workload that exists, what to show in place of `state`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<WorkloadCondition>,
     /// The number of healthy instances.

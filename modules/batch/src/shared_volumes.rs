@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use palisade_contract::{
     Context, Problems, Result,
     harms::{self, Harm, HarmKind},
-    release::cluster_runs_present,
 };
 use palisade_node_config::volume_names::{self, FULL_NAME_BYTES_MAX};
 use palisade_state::{Tx, View};
@@ -58,7 +57,6 @@ impl Pipeline {
         let schedule = SCHEDULES.get(view, &self.key())?.map(|row| row.value.pipeline);
         let schedule = schedule.filter(|stored| stored.app().is_none());
         let keeps_volumes = self.app().is_some()
-            || !cluster_runs_present(view)
             || schedule.is_some_and(|stored| stored.volumes_of_steps() == self.volumes_of_steps());
         if keeps_volumes {
             return Ok(());

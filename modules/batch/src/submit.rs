@@ -20,6 +20,5 @@ pub(crate) fn run(cx: &MethodContext, tx: &mut Tx, mut pipeline: Pipeline) -> Re
     let schedule =
         schedule.filter(|stored| stored.app().is_none() && stored.has_tasks_of(&pipeline));
     pipeline.admit_exemptions(tx.view(), schedule.as_ref())?;
-    let layout = Layout::of(tx.view());
-    schedule::runs::submit_manual(cx, tx, &pipeline, |lease| pipeline.job(layout, lease))
+    schedule::runs::submit_manual(cx, tx, &pipeline, |lease| pipeline.job(Layout::Sweeps, lease))
 }

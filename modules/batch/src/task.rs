@@ -1,6 +1,6 @@
 //! The step that runs one batch task, with its retries and its time limit.
 
-use palisade_contract::{Code, Error, Result, node::InstanceSpec, release::cluster_runs_present};
+use palisade_contract::{Code, Error, Result, node::InstanceSpec};
 use palisade_jobs::{
     Outcome, Retries, Step, StepOutputs,
     process::{Needs, Phase, Process, Site, TIMED_OUT},
@@ -28,7 +28,7 @@ pub(crate) const JOIN: &str = "batch.join";
 const RETRY_DELAY_MS: u64 = 1000;
 /// The longest that an attempt waits for services to make room on its volume's node.
 const CROWDED_MS: u64 = 3_600_000;
-/// How often a task checks whether its volumes are free and, during an upgrade, whether its tenant's quota allows it.
+/// How often a task checks whether its volumes are free.
 const WAIT_POLL_MS: u64 = 2000;
 
 /// Stands for all copies of a task.
@@ -184,9 +184,7 @@ impl Task {
         instance: &mut InstanceSpec,
         is_expanded: bool,
     ) -> Result<()> {
-        let Some(position) = self.position.filter(|_| cluster_runs_present(tx.view())) else {
-            return Ok(());
-        };
+        let Some(position) = self.position else { return Ok(()) };
         if step.data["steps"][1].is_null() {
             instance.env.insert(OUTPUT_VARIABLE.to_owned(), "/dev/null".to_owned());
             return Ok(());

@@ -9,7 +9,6 @@ use std::{collections::BTreeSet, time::Duration};
 use futures::future::BoxFuture;
 use palisade_contract::{
     Code, Context, Error, Problems, ReconcileContext, Reconciler, Result, Run, ShardBy,
-    release::cluster_runs_present,
 };
 use palisade_jobs::{JobRecord, JobState, Jobs, Step};
 use palisade_node_config::volume_names;
@@ -119,16 +118,6 @@ pub(crate) fn check(pipeline: &Pipeline, step: &PipelineStep, at: &str, problems
             problems.add(format!("{at}/workspace"), problem.message);
         }
     }
-}
-
-/// Refuses a workspace until every replica knows the field.
-pub(crate) fn admit(view: &View, pipeline: &Pipeline) -> Result<()> {
-    if users(pipeline).next().is_some() && !cluster_runs_present(view) {
-        let detail = "`workspace` needs every replica to run this release";
-        return Err(Error::new(Code::InvalidState, detail)
-            .hint("finish the upgrade with `palisade cluster upgrade`"));
-    }
-    Ok(())
 }
 
 /// What the end of a pipeline's job must wake.

@@ -52,7 +52,7 @@ use palisade_state::{Declared, SharedStore, Tx, View, past::Kept};
 pub use images::ImageLocality;
 pub use nodes::NodeWatch;
 pub(crate) use placer::Placer;
-pub use request::{admit_counted, require_counted_release};
+pub use request::admit_counted;
 
 /// The reconciler that places pending demands; its keys are pools.
 pub const PLACER_KIND: &str = "capacity.placer";

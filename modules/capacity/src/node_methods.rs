@@ -273,7 +273,6 @@ async fn set(cx: MethodContext, input: SetCapacity) -> Result<NodeResourcesRecor
             continue;
         }
         if !request.is_object() {
-            request::require_counted_release(&view)?;
             match changed_offer(&after.offers(&node), name, request, input.change) {
                 Ok(offer) => _ = after.counted.insert(name.clone(), offer),
                 Err(reason) => problems.add(at, reason),

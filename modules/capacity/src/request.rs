@@ -1,11 +1,10 @@
 //! Reads demands and nodes as placement sees them.
 
 use palisade_contract::{
-    Code, Context, Error, Problems, Result,
+    Context, Error, Problems, Result,
     input::{nearest, pointer_segment},
     node::{Node, NodePhase},
     ports::Demand,
-    release::cluster_runs_present,
 };
 use palisade_inventory::NodeQuestions;
 use palisade_scheduler::{
@@ -85,31 +84,15 @@ pub(crate) fn check_other(
     }
 }
 
-/// Refuses counted resources while a replica would not know them.
-///
-/// # Errors
-/// `INVALID_STATE` during an upgrade.
-pub fn require_counted_release(view: &View) -> Result<()> {
-    if cluster_runs_present(view) {
-        return Ok(());
-    }
-    Err(Error::new(
-        Code::InvalidState,
-        "counted resources need the present release on all replicas",
-    )
-    .hint("finish the upgrade with `palisade cluster upgrade`"))
-}
-
 /// Checks the counted resources of a spec against the cluster. A name that no node of the pool offers is refused only
 /// if it resembles one that some node does, because the node for it may be yet to join.
 ///
 /// # Errors
-/// `INVALID_STATE` during an upgrade, and `INVALID_INPUT` for a misspelt name.
+/// `INVALID_INPUT` for a misspelt name.
 pub fn admit_counted(cx: &Context, view: &View, pool: &str, resources: &Documents) -> Result<()> {
     if !resources.values().any(counted::is_request) {
         return Ok(());
     }
-    require_counted_release(view)?;
     if let Some(scaling) = cx.optional_service::<dyn Scaling>()
         && scaling.explain(view, pool)?.is_some()
     {

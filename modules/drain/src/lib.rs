@@ -26,7 +26,6 @@ use palisade_capacity::moves::Mover;
 use palisade_contract::{
     Catalog, Check, Context, Error, InstanceId, Method, MethodContext, Module, Resource, Result,
     node::Node,
-    release::cluster_runs_present,
     volumes::{NodeVolumes, Shutdowns, Switches},
 };
 pub use palisade_inventory::Cordon;
@@ -168,7 +167,7 @@ fn submit(
             input["staying"] = json!(options.staying);
         }
         // Other modules uncordon their nodes again, and pipelines then continue.
-        if by_operator && !per_node && cluster_runs_present(tx.view()) {
+        if by_operator && !per_node {
             input["awaitsPipelines"] = true.into();
         }
         StepSpec::new(id, steps::EVICT).on(node.id.as_str()).leased().input(input)

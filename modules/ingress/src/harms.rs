@@ -8,8 +8,7 @@ use palisade_contract::{
 };
 use palisade_state::{Changes, Tx};
 use palisade_workloads::{
-    apps,
-    harms::{self as workloads, SpecChange},
+    apps, harms as workloads,
     spec::{RouteEntry, WorkloadSpec},
 };
 
@@ -50,7 +49,7 @@ fn broken_auth(_: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>>
         let Some(before) = &change.before else { continue };
         for address in serving_addresses(before).filter(|address| !kept.contains(address)) {
             if owners::held(tx, before, &address)?.is_some() {
-                harms.extend(users_of_auth(tx, change, &before.tenant, &address)?);
+                harms.extend(users_of_auth(tx, &before.tenant, &address)?);
             }
         }
     }
@@ -58,7 +57,7 @@ fn broken_auth(_: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>>
 }
 
 /// The harm to each workload that has the route at `auth` as a forward auth.
-fn users_of_auth(tx: &mut Tx, change: &SpecChange, tenant: &str, auth: &str) -> Result<Vec<Harm>> {
+fn users_of_auth(tx: &mut Tx, tenant: &str, auth: &str) -> Result<Vec<Harm>> {
     let asks = |route: &RouteEntry| {
         route.forward_auth.as_ref().is_some_and(|forward| forward.address() == auth)
     };
@@ -87,9 +86,7 @@ fn users_of_auth(tx: &mut Tx, change: &SpecChange, tenant: &str, auth: &str) -> 
         let harm = Harm::new(HarmKind::BreakAuth, format!("route/{user}"), message).possibly_temporary().hint(format!(
             "first remove workload {name}, or give its route another protection; `moveTo` passes a route to another workload"
         ));
-        // 0.7.0 only warns if one member of an app is changed, and that holds until the upgrade is complete.
-        let was_accepted = change.after.as_ref().is_some_and(|spec| spec.app.is_some());
-        harms.push(if was_accepted { harm } else { harm.needing_explicit_consent() });
+        harms.push(harm.needing_explicit_consent());
     }
     Ok(harms)
 }

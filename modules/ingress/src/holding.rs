@@ -4,7 +4,7 @@
 //! - `ING-12` When the cluster takes out the last serving instance in order to replace it, the same update of the table
 //!   tells routers to hold its requests. With `ING-1`, they know that before the instance stops.
 
-use palisade_contract::{Result, node::Wanted, release::cluster_runs_present};
+use palisade_contract::{Result, node::Wanted};
 use palisade_state::{Tx, View, planted};
 use palisade_workloads::{
     routing::{Outlook, RoutedWorkload},
@@ -44,9 +44,7 @@ pub(crate) enum Drain {
 pub(crate) fn interrupt(tx: &mut Tx, spec: &WorkloadSpec, version: u64) -> Result<Drain> {
     let key = scoped(&spec.tenant, &spec.name);
     let now_ms = tx.view().clock().now_ms;
-    // A replica of the last release would drop the interruption each time that it writes the row.
-    let row = tx.get(&BACKENDS, &key)?.filter(|_| cluster_runs_present(tx.view()));
-    let Some(mut row) = row else { return Ok(Drain::Over) };
+    let Some(mut row) = tx.get(&BACKENDS, &key)? else { return Ok(Drain::Over) };
 
     Ok(match row.interruption.filter(|begun| begun.version == version) {
         Some(begun) if now_ms >= begun.drain_until_ms => Drain::Over,

@@ -2,7 +2,7 @@
 
 use palisade_contract::{Context, NodeId, Result, node::Node, node_spec::invalidate};
 use palisade_inventory::NodeQuestions;
-use palisade_node_config::{Capability, ingress::Settings};
+use palisade_node_config::ingress::Settings;
 use palisade_state::{Tx, View};
 
 use crate::{
@@ -95,10 +95,7 @@ pub(crate) fn settings_of(view: &View, row: &SettingsRow, node: &Node) -> Result
     settings.http_port = row.http_port;
     settings.https_port = row.https_port;
     settings.trusted_proxies = row.trusted_proxies.clone();
-    // An older router keeps all of them, and would report settings that differ from these.
-    if node.supports(Capability::PresentRelease) {
-        settings.trusted_headers.clone_from(&row.trusted_headers);
-    }
+    settings.trusted_headers.clone_from(&row.trusted_headers);
     settings.access_log = row.access_log;
     settings.default_certificate.clone_from(&row.default_certificate);
     settings.proxy_protocol.clone_from(&row.proxy_protocol);

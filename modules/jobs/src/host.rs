@@ -6,7 +6,6 @@ use palisade_contract::{
     Context, Error, Result,
     cause::{Cause, Source},
     harms::{self, Consent, HarmKind},
-    release::cluster_runs_present,
 };
 use palisade_scheduler::dag::{self, Host, Outcome, Progress, Resource, State, Ticket};
 use palisade_state::{Fence, Tx};
@@ -135,7 +134,7 @@ impl<'a> TxHost<'a> {
         let (tenant, created_by) = (job.tenant.clone(), job.created_by.clone());
         let mut cause = Cause::new(Source::Job, format!("part of {} job {}", job.template, job.id));
         cause.approval.clone_from(&job.approval);
-        let to_all = || Consent::allowing(&HarmKind::storable(self.tx.view(), HarmKind::ALL));
+        let to_all = || Consent::allowing(HarmKind::ALL);
         let consent = plan.consent.clone().unwrap_or_else(to_all);
         let cx = &self.cx.caused_by(cause).with_consent(consent);
         let mut step = Step {
@@ -160,9 +159,7 @@ impl<'a> TxHost<'a> {
         let polled = self.jobs.kind(&spec.kind).and_then(|kind| {
             let outcome = kind.poll(&mut step, self.tx)?;
             harms::check(cx, self.tx)?;
-            // An earlier release would drop the job's count of waiting steps.
-            let is_waiting = step.is_waiting && cluster_runs_present(self.tx.view());
-            step.row.wait.set(is_waiting, self.tx.view().clock().wall_ms);
+            step.row.wait.set(step.is_waiting, self.tx.view().clock().wall_ms);
             Ok(outcome)
         });
         if let Some(failure) = step.failure {

@@ -12,7 +12,6 @@ use futures::{
 };
 use palisade_contract::{
     Check, Code, Context, Error, InstanceId, MethodContext, NodeId, Result, method::ByteStream,
-    release::cluster_runs_present,
 };
 use palisade_history_wire::{
     Question,
@@ -105,8 +104,7 @@ pub(crate) fn attempt_of(
         .find(|(_, step)| step.id == name || copy_index(name, step).is_some())
         .ok_or_else(|| Error::not_found("step", name).hint(&hint))?;
 
-    let guard = cx.context.service::<Jobs>()?.log_guard(&step.kind);
-    if let Some(guard) = guard.filter(|_| cluster_runs_present(view)) {
+    if let Some(guard) = cx.context.service::<Jobs>()?.log_guard(&step.kind) {
         let plan = PLANS.get(view, &job.id)?.ok_or_else(|| Error::not_found("job", &job.id))?;
         let log = StepLog {
             tenant: &job.tenant,

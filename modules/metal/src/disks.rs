@@ -3,7 +3,7 @@
 //! # Invariants
 //! - `METAL-5` A machine is not powered on or installed for one owner while its disks hold another's data.
 
-use palisade_contract::{Code, Error, Result, release::cluster_runs_present};
+use palisade_contract::{Code, Error, Result};
 use palisade_state::{Table, Tx};
 use serde::{Deserialize, Serialize};
 
@@ -56,8 +56,7 @@ impl Machine {
     /// Records whose data stays on the disks. Call it before the machine loses its owner or its record.
     pub(crate) fn note_data(&self, tx: &mut Tx) -> Result<()> {
         let Some(key) = self.disks_key() else { return Ok(()) };
-        // An older replica would install the machine for its next owner, and leave the row untrue.
-        if cluster_runs_present(tx.view()) && tx.get(&DISKS, &key)?.is_none() {
+        if tx.get(&DISKS, &key)?.is_none() {
             tx.put(&DISKS, &key, &Disks { owner: self.spec.owner.clone() })?;
         }
         Ok(())

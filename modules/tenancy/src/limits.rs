@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use palisade_contract::{Check, MethodContext, Problems, Result, release::cluster_runs_present};
+use palisade_contract::{Check, MethodContext, Problems, Result};
 use palisade_state::{Table, Tx, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -96,13 +96,10 @@ impl Limits {
     /// As [`Limits::of`], for quotas that the view need not have yet.
     pub(crate) fn under(view: &View, tenant: &str, quotas: &Quotas) -> Result<Self> {
         let stored = LIMITS.get(view, &tenant.to_owned())?.map(|row| row.value);
-        Ok(stored.unwrap_or_default().with_implied(view, quotas))
+        Ok(stored.unwrap_or_default().with_implied(quotas))
     }
 
-    fn with_implied(self, view: &View, quotas: &Quotas) -> Self {
-        if !cluster_runs_present(view) {
-            return self;
-        }
+    fn with_implied(self, quotas: &Quotas) -> Self {
         let cpu = |quota: u64| implied(quota, IMPLIED_CPU_MILLI).max(milli(CPUS_MIN));
         let memory = |quota: u64| (implied(quota >> 20, IMPLIED_MEMORY_MIB) << 20).max(MEMORY_MIN);
         Self {
@@ -245,5 +242,5 @@ pub(crate) fn set(cx: &MethodContext, tx: &mut Tx, input: SetTenantLimits) -> Re
         tx.put(&LIMITS, &row.name, &after)?;
         write(cx, tx, &row, "tenant.updated")?;
     }
-    Ok(record(row.name, after.with_implied(tx.view(), &row.quotas)))
+    Ok(record(row.name, after.with_implied(&row.quotas)))
 }

@@ -6,7 +6,6 @@ use palisade_contract::{
     Check, Code, Error, Method, MethodContext, Problems, Resource, Result, Verb, Watched,
     id::{NAME_RULE, is_name},
     input::pointer_segment,
-    release::cluster_runs_present,
     time::rfc3339,
 };
 use palisade_state::{Tx, Versioned, View};
@@ -82,13 +81,7 @@ impl Check for NewQuotas {
 }
 
 impl NewQuotas {
-    fn onto(&self, view: &View, quotas: &Quotas) -> Result<Quotas> {
-        // An older replica would drop them when it writes the tenant.
-        if !self.counted.is_empty() && !cluster_runs_present(view) {
-            let why = "quotas of counted resources need the present release on all replicas";
-            return Err(Error::new(Code::InvalidState, why)
-                .hint("finish the upgrade with `palisade cluster upgrade`"));
-        }
+    fn onto(&self, quotas: &Quotas) -> Quotas {
         let mut counted = quotas.counted.clone();
         for (name, quota) in &self.counted {
             match quota {
@@ -96,13 +89,13 @@ impl NewQuotas {
                 None => counted.remove(name),
             };
         }
-        Ok(Quotas {
+        Quotas {
             workloads: self.workloads.unwrap_or(quotas.workloads),
             instances: self.instances.unwrap_or(quotas.instances),
             cpu_milli: self.cpu.map_or(quotas.cpu_milli, |cpu| cpu.map(milli)),
             memory_bytes: self.memory.unwrap_or(quotas.memory_bytes),
             counted,
-        })
+        }
     }
 }
 
@@ -303,8 +296,8 @@ fn create(cx: &MethodContext, tx: &mut Tx, input: CreateTenant) -> Result<Tenant
         return Err(taken(&row));
     }
     let mut row = TenantRow::new(&input.name, &cx.principal.name, tx.view().clock().wall_ms);
-    row.quotas = input.quotas.onto(tx.view(), &Quotas::default())?;
-    row.weight = weight::changed(tx.view(), None, input.weight)?;
+    row.quotas = input.quotas.onto(&Quotas::default());
+    row.weight = weight::changed(None, input.weight);
     let isolation = isolation::begin(tx, &row.name)?;
     Ok(TenantRecord { isolation, ..write(cx, tx, &row, "tenant.created")? })
 }
@@ -405,8 +398,8 @@ pub(crate) fn write(
 
 fn update(cx: &MethodContext, tx: &mut Tx, input: UpdateTenant) -> Result<TenantRecord> {
     let found = living(cx, tx, &input.tenant)?;
-    let quotas = input.quotas.onto(tx.view(), &found.value.quotas)?;
-    let weight = weight::changed(tx.view(), found.value.weight, input.weight)?;
+    let quotas = input.quotas.onto(&found.value.quotas);
+    let weight = weight::changed(found.value.weight, input.weight);
     if quotas == found.value.quotas && weight == found.value.weight {
         return shown(cx, tx.view(), &found.value, found.stamp.modified_rev);
     }

@@ -91,7 +91,6 @@ pub struct TenantRecord {
     /// The quotas.
     pub quotas: QuotaRecord,
     /// Its weight. While tenants wait for a pool's capacity, they get it in proportion to their weights.
-    #[serde(default = "default_weight")]
     pub weight: u32,
     /// The `cpu-limit` of a spec that has none, in CPUs. A `cpu` quota implies one.
     pub default_cpu: Option<f64>,
@@ -112,11 +111,6 @@ pub struct TenantRecord {
     /// The revision of the record, which does not change with usage. It is 0 in the response to a
     /// call that changes the record; use the revision of the response instead.
     pub revision: u64,
-}
-
-/// Release 0.7.0 sends no weight, and treats all tenants alike.
-fn default_weight() -> u32 {
-    weight::DEFAULT
 }
 
 impl Default for TenantRecord {

@@ -1,6 +1,6 @@
 //! A tenant's weight, by which the placer divides its share of a pool.
 
-use palisade_contract::{Code, Error, Problems, Result, release::cluster_runs_present};
+use palisade_contract::{Problems, Result};
 use palisade_state::View;
 
 use crate::records::TENANTS;
@@ -23,17 +23,6 @@ pub(crate) fn check(weight: Option<u32>, at: &str, problems: &mut Problems) {
 }
 
 /// What to store in place of `stored`, if a call asks for `wanted`.
-pub(crate) fn changed(
-    view: &View,
-    stored: Option<u32>,
-    wanted: Option<u32>,
-) -> Result<Option<u32>> {
-    let weight = wanted.or(stored).filter(|weight| *weight != DEFAULT);
-    // An older replica would ignore it, and drop it when it writes the tenant.
-    if weight != stored && !cluster_runs_present(view) {
-        let why = "a tenant's weight needs the present release on all replicas";
-        return Err(Error::new(Code::InvalidState, why)
-            .hint("finish the upgrade with `palisade cluster upgrade`"));
-    }
-    Ok(weight)
+pub(crate) fn changed(stored: Option<u32>, wanted: Option<u32>) -> Option<u32> {
+    wanted.or(stored).filter(|weight| *weight != DEFAULT)
 }

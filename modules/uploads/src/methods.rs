@@ -4,14 +4,10 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use palisade_contract::{
     Check, Code, Context, Error, Method, MethodContext, Problems, Resource, Result, Verb, Watched,
-    access::TUNNEL, method::Records, node::Node, release::cluster_runs_present, time::rfc3339,
-    uploads::TransferTarget,
+    access::TUNNEL, method::Records, node::Node, time::rfc3339, uploads::TransferTarget,
 };
 use palisade_inventory::NodeQuestions;
-use palisade_node_config::{
-    Capability,
-    uploads::{Transfer, UploadId, hex_of, image_architecture},
-};
+use palisade_node_config::uploads::{Transfer, UploadId, hex_of, image_architecture};
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -314,7 +310,7 @@ fn record(cx: &Context, view: &View, id: String, row: UploadRow) -> Result<Uploa
             .transpose()?
             .flatten(),
         quota_left: None,
-        takes_base: row.receiver.is_some() && cluster_runs_present(view),
+        takes_base: row.receiver.is_some(),
         built_from: Some(row.built_from).filter(|digests| !digests.is_empty()),
         spare: row.is_spare,
         digest: row.digest,
@@ -444,7 +440,7 @@ fn no_receiver(row: &UploadRow) -> Error {
         .hint("check `palisade node ls`, or join a node")
 }
 
-fn send(cx: &MethodContext, view: &View, input: SendUpload) -> Result<TransferTarget> {
+fn send(_: &MethodContext, view: &View, input: SendUpload) -> Result<TransferTarget> {
     let id = id_of(input.tenant.as_ref(), &input.digest)?;
     let row = UPLOADS.get(view, &id.to_string())?.ok_or_else(|| not_found(&id))?;
     let node = row.value.receiver.ok_or_else(|| {
@@ -454,9 +450,7 @@ fn send(cx: &MethodContext, view: &View, input: SendUpload) -> Result<TransferTa
     })?;
 
     // The caller names the base, because it learns the hashes of its files. Only one who knows its digest may.
-    let receiver = cx.context.ports.nodes.get()?.find(view, node.as_str())?;
-    let takes_base = receiver.is_some_and(|node| node.supports(Capability::PresentRelease));
-    let base = input.base.filter(|_| takes_base).and_then(|base| UploadId::new(id.tenant(), &base));
+    let base = input.base.and_then(|base| UploadId::new(id.tenant(), &base));
     let transfer = match (base, node_limit(view, id.tenant())?) {
         (Some(base), limit) => {
             Transfer::ReceiveChanges { upload: id, base, bytes_max: limit.unwrap_or(u64::MAX) }

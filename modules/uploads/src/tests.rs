@@ -321,7 +321,7 @@ fn a_quota_refuses_by_the_measured_size_and_deletes_only_spare_uploads() {
 }
 
 #[test]
-fn only_a_node_of_the_present_release_is_told_of_a_base() {
+fn the_receiver_is_told_of_a_base() {
     let world = World::new(&["n1"]);
     world.call("begin", '2').unwrap();
     let [base, upload] = ['1', '2'].map(|digit| UploadId::new("a", &digest(digit)).unwrap());
@@ -330,11 +330,6 @@ fn only_a_node_of_the_present_release_is_told_of_a_base() {
         let target = world.bench.call("uploads.send", input)?;
         Ok(Transfer::parse(target["transfer"].as_str().unwrap()).unwrap())
     };
-    let present = palisade_node_config::Capability::PresentRelease.name();
-    world.change("n1", |node| node.facts.drivers.retain(|name| name != present));
-    assert_eq!(send(digest('1')).unwrap(), Transfer::Receive(upload.clone()));
-
-    world.change("n1", |node| node.facts.drivers.push(present.to_owned()));
     let changes = Transfer::ReceiveChanges { upload, base, bytes_max: u64::MAX };
     assert_eq!(send(digest('1')).unwrap(), changes);
     assert_eq!(send("../other".to_owned()).unwrap_err().code, Code::InvalidInput);

@@ -8,9 +8,7 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use palisade_contract::{
-    Code, Context, Error, NodeId, Result, Warning, node::Node, release::cluster_runs_present,
-};
+use palisade_contract::{Code, Context, Error, NodeId, Result, Warning, node::Node};
 use palisade_instances::{
     gate,
     volumes::{self, Directory, VolumeRow},
@@ -607,9 +605,7 @@ fn delete_expired(
             let own = policy(view, volume)?.filter(|own| like.is_of_setting || !own.is_of_setting);
             let keep = own.map(|own| own.spec.rules()).unwrap_or_default();
             let spared = snapshots::retention::spared(cx, view, volume)?;
-            let has_trash = cluster_runs_present(view)
-                && !data.purges
-                && !planted::named("pushed-out-for-good");
+            let has_trash = !data.purges && !planted::named("pushed-out-for-good");
             let due = has_trash.then(|| known.due(view));
             let is_purge = data.purges;
             Ok(Work::Expire { store, name, keep, like, spared, is_thorough, is_purge, due })

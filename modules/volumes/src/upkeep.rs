@@ -7,7 +7,6 @@ use palisade_contract::{
     Code, Context, ReconcileContext, Reconciler, Result, Run, ShardBy,
     cause::{Cause, Source},
     rebuild::Rebuild,
-    release::cluster_runs_present,
 };
 use palisade_instances::{
     disks::DISKS,
@@ -193,9 +192,7 @@ pub(crate) fn retry_if_overdue(view: &View, volume: &mut VolumeRow) {
 
 /// Brings a volume's next scheduled backup forward. The caller saves the volume.
 pub(crate) fn back_up_within(view: &View, volume: &mut VolumeRow, delay_ms: u64) {
-    if cluster_runs_present(view)
-        && let Some(next_ms) = &mut volume.upkeep.next_backup_ms
-    {
+    if let Some(next_ms) = &mut volume.upkeep.next_backup_ms {
         *next_ms = (*next_ms).min(view.clock().wall_ms + delay_ms);
     }
 }

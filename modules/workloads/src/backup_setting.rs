@@ -1,6 +1,6 @@
 //! The record of the cluster's backup setting. The volumes module writes it.
 
-use palisade_contract::{Result, release::cluster_runs_present};
+use palisade_contract::Result;
 use palisade_state::{Table, View};
 use serde::{Deserialize, Serialize};
 
@@ -82,8 +82,8 @@ pub fn read(view: &View) -> Result<Option<BackupSetting>> {
 /// it. The schedule and the store are looked up for each backup.
 pub(crate) fn inherit(view: &View, spec: &mut WorkloadSpec) -> Result<()> {
     let Some(backup) = &mut spec.backup else { return Ok(()) };
-    // A replica of 0.7.0 must come to the same spec, and a spec that opts out has no reason to change.
-    if !cluster_runs_present(view) || !backup.is_enabled() {
+    // A spec that opts out has no reason to change.
+    if !backup.is_enabled() {
         backup.consistency.get_or_insert(BackupConsistency::Stop);
         backup.keep = backup.keep.map(|own| own.or(Retention::of([0; 5])));
         return Ok(());

@@ -9,33 +9,27 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{Context, Finding, Problems, Result, Severity, release, risks::full_name};
+use palisade_contract::{Context, Finding, Problems, Result, Severity, risks::full_name};
 use palisade_scheduler::placement::cpumem;
 use palisade_state::View;
 use palisade_tenancy::has_resource_quotas;
 
 use crate::{
     records::WORKLOADS,
-    spec::{Exemption, Exemptions, WorkloadSpec},
+    spec::{Exemption, WorkloadSpec},
     task::with_default_limits,
     tenancy,
 };
 
 const NAMES_MAX: usize = 20;
 
-/// The exemptions of what replaces nothing. Until all replicas can read the field, it is stored as 0.7.0 would store it.
-#[must_use]
-pub fn of_new(view: &View) -> Exemptions {
-    release::cluster_runs_present(view).then(BTreeSet::new)
-}
-
 /// `EXEMPT-1`: replaces what a caller has put into `exemptions`. `before` is the stored spec that this one succeeds.
 ///
 /// # Errors
 /// A record cannot be read.
 pub fn admit(view: &View, spec: &mut WorkloadSpec, before: Option<&WorkloadSpec>) -> Result<()> {
-    spec.exemptions = of_new(view);
-    let Some(before) = before.filter(|_| spec.exemptions.is_some()) else { return Ok(()) };
+    spec.exemptions = Some(BTreeSet::new());
+    let Some(before) = before else { return Ok(()) };
 
     let mut kept = BTreeSet::new();
     for exemption in Exemption::ALL {

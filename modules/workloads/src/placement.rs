@@ -4,7 +4,7 @@ use palisade_capacity::{
     pools::TenantRights,
     service::{Groups, PerNode, Pools},
 };
-use palisade_contract::{Context, InstanceId, Problems, Result, release::cluster_runs_present};
+use palisade_contract::{Context, InstanceId, Problems, Result};
 use palisade_node_config::reach;
 use palisade_state::View;
 
@@ -55,7 +55,7 @@ impl Groups for Named {
 pub(crate) fn check_policy(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<()> {
     crate::tenant_limits::require(view, spec)?;
     if let Some(backup) = spec.backup.as_ref().filter(|backup| backup.is_enabled()) {
-        let setting = crate::backup_setting::read(view)?.filter(|_| cluster_runs_present(view));
+        let setting = crate::backup_setting::read(view)?;
         let store = backup.store.clone().or(setting.map(|setting| setting.store));
         cx.service::<dyn palisade_instances::upkeep::VolumeJobs>()?
             .check_store(view, store.as_deref())?;
@@ -99,7 +99,7 @@ fn check_rights(
     let mut refuse = |at: String, what: &str| {
         problems.add(at, format!("pool {} does not allow tenants {what}", spec.pool));
     };
-    if !rights.allows_driver(&spec.driver, cluster_runs_present(view)) {
+    if !rights.allows_driver(&spec.driver) {
         let fix = match spec.driver.as_str() {
             "process" => "set task.image",
             _ => "a cluster-admin can list it in tenants.drivers of the pool's policy",

@@ -5,9 +5,7 @@
 //! - `HEIR-4` An allocation that outlives its instance has a row in `workload_places`, and is released with that row.
 
 use palisade_capacity::{kept, service::Rules};
-use palisade_contract::{
-    Context, InstanceId, Result, WorkloadId, ports::Demand, release::cluster_runs_present,
-};
+use palisade_contract::{Context, InstanceId, Result, WorkloadId, ports::Demand};
 use palisade_jobs::Jobs;
 use palisade_state::{Tx, View, planted};
 
@@ -85,7 +83,7 @@ pub(crate) fn lend(view: &View, workload: &WorkloadId, demand: &mut Demand) -> R
 /// A record cannot be read or written.
 pub fn keep_places(tx: &mut Tx, workload: &WorkloadId, job: &str, label: &str) -> Result<()> {
     let view = tx.view().clone();
-    if !cluster_runs_present(&view) || planted::named("place-released") {
+    if planted::named("place-released") {
         return Ok(());
     }
 

@@ -7,7 +7,6 @@ use palisade_contract::{
     Context, NodeId, Result,
     node::Node,
     ports::Misfit,
-    release::cluster_runs_present,
     risks::{DataLoss, DataProtection, InstanceLoss, InstanceOutlook, full_name},
     standby::StandbyStatus,
 };
@@ -133,7 +132,7 @@ fn obstacle(
     if row.named_volumes().next().is_some() || row.awaited_files(own, spec).is_some() {
         return Ok(Some(InstanceOutlook::WaitsForData));
     }
-    let may_still_write = spec.awaits_remote_writer(own) && cluster_runs_present(view);
+    let may_still_write = spec.awaits_remote_writer(own);
     if may_still_write || spec.is_per_node() || spec.replace_after_ms() == Some(u64::MAX) {
         return Ok(Some(InstanceOutlook::NotReplaced));
     }

@@ -15,7 +15,6 @@ use palisade_contract::{
     Code, Context, InstanceId, NodeId, Result, WorkloadId,
     node::Node,
     ports::{Allocation, Demand, Misfit},
-    release::cluster_runs_present,
     tenants::{Amounts, Charging},
 };
 use palisade_instances::{
@@ -140,10 +139,6 @@ impl Cluster for Snapshot<'_> {
 
     fn nodes(&self) -> Result<Arc<Vec<Node>>> {
         self.cache.nodes(self.cx, &self.view)
-    }
-
-    fn runs_present(&self) -> bool {
-        cluster_runs_present(&self.view)
     }
 
     fn is_stuck(&self, node: &Node) -> Result<bool> {

@@ -100,7 +100,7 @@ pub struct Call {
     /// The machine's notes.
     pub journal: Arc<dyn Journal>,
     /// The machine's tenant, or the empty string for the cluster. A provider that reuses servers without erasing them
-    /// must keep owners apart. `None` in a call for no machine, and during an upgrade.
+    /// must keep owners apart. `None` in a call for no machine.
     pub owner: Option<String>,
 }
 

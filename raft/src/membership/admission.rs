@@ -15,8 +15,7 @@ use palisade_state::{
 use crate::{
     Identity,
     leadership::Leadership,
-    peer::{Answer, Door, PeerError, Purpose},
-    peers::Peers,
+    peer::{Door, PeerError},
 };
 
 /// Looks callers up in this replica's own state.
@@ -24,7 +23,6 @@ pub(crate) struct Doorkeeper {
     pub(crate) identity: Arc<Identity>,
     pub(crate) published: Arc<Published>,
     pub(crate) leadership: Arc<Leadership>,
-    pub(crate) peers: Arc<Peers>,
 }
 
 impl Door for Doorkeeper {
@@ -48,14 +46,5 @@ impl Door for Doorkeeper {
             "replica {replica} of cluster {cluster} does not know replica {caller}: it is not a member and was \
              not enrolled with `palisade cluster join`"
         )))
-    }
-
-    fn is_too_old(&self, caller: u64) -> Answer<bool> {
-        let seen = self.leadership.seen();
-        let peer = match seen.membership.membership().get_node(&caller) {
-            Some(node) => self.peers.get(caller, node, Purpose::Election),
-            None => self.peers.client(caller, Purpose::Election),
-        };
-        peer.is_too_old()
     }
 }

@@ -198,7 +198,7 @@ struct Inner {
     caller: Introduction,
     exile: Option<Arc<Exile>>,
     channel: Mutex<Option<Channel>>,
-    /// Whether the peer has shown on this channel that its release is recent enough.
+    /// Whether the peer has responded to `Links.Reach` on this channel.
     is_in_window: AtomicBool,
     /// Whether the peer's last response was a rejection, so that it is logged only once.
     is_refused: AtomicBool,
@@ -209,7 +209,7 @@ impl Inner {
         self.channel.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `PEER-7`: the channel to a peer whose release is recent enough.
+    /// `PEER-7`: the channel to a peer, unless it is known to be too old.
     async fn channel(&self) -> Result<Called, PeerError> {
         let channel = self.unchecked_channel().await?;
         if !self.is_in_window.load(Ordering::Relaxed) && self.is_too_old(channel.clone()).await? {
@@ -222,7 +222,7 @@ impl Inner {
         Ok(channel)
     }
 
-    /// 0.7.0 does not say which release it is, but no earlier release has `Links.Reach`.
+    /// No response names a release, so this finds only a peer that is too old to have `Links.Reach`.
     async fn is_too_old(&self, channel: Called) -> Result<bool, PeerError> {
         match LinksClient::new(channel).reach(wire::ReachRequest::default()).await {
             Ok(_) => {
@@ -594,10 +594,5 @@ impl PeerApi for TonicPeer {
             inner.answered(answer)
         }
         .boxed()
-    }
-
-    fn is_too_old(&self) -> Answer<bool> {
-        let inner = self.inner.clone();
-        async move { inner.is_too_old(inner.unchecked_channel().await?).await }.boxed()
     }
 }

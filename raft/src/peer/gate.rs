@@ -19,7 +19,6 @@ use super::{
     caller::Caller,
     client::{BOOT, CLUSTER, COPY, EPOCH, FROM, RELEASE, WAITS},
     refused::Watched,
-    window::CallBack,
 };
 use crate::{
     Identity,
@@ -33,7 +32,6 @@ pub(super) struct Arrival {
     pub(super) seat: Arc<Seat>,
     /// Closes the connection once its certificate is no longer accepted.
     pub(super) watched: Arc<Watched>,
-    pub(super) call_back: Arc<CallBack>,
 }
 
 /// How many distinct rejections are remembered.
@@ -132,7 +130,7 @@ impl Gate {
         match caller {
             Some(caller) if caller.is_named(from) => {
                 self.admit(caller)?;
-                self.check_release(text(RELEASE), arrival)?;
+                self.check_release(text(RELEASE), caller)?;
                 self.check_boot(text(BOOT), arrival)
             }
             _ => {
@@ -144,19 +142,14 @@ impl Gate {
         }
     }
 
-    /// `PEER-7`: `version` is empty if the caller does not send its release.
-    fn check_release(&self, version: &str, arrival: Option<&Arrival>) -> Result<(), Status> {
-        let Some(Arrival { caller, call_back, .. }) = arrival else { return Ok(()) };
+    /// `PEER-7`: `version` is empty if the caller is too old to send its release.
+    fn check_release(&self, version: &str, caller: &Caller) -> Result<(), Status> {
         let Caller::Replica(id) = caller else { return Ok(()) };
-
-        let known_version = if release::is_too_old(version) {
-            Some(version)
-        } else if call_back.found_too_old() {
-            None
-        } else {
+        let version = Some(version).filter(|version| !version.is_empty());
+        if version.is_some_and(|version| !release::is_too_old(version)) {
             return Ok(());
-        };
-        Err(self.refuse(Some(caller), Refused::Release, Peer::Replica(*id).refusal(known_version)))
+        }
+        Err(self.refuse(Some(caller), Refused::Release, Peer::Replica(*id).refusal(version)))
     }
 
     /// Checks that no other process runs with the caller's id.

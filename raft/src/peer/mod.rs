@@ -18,7 +18,6 @@ mod server;
 mod store_server;
 mod tls;
 mod watches;
-mod window;
 
 #[cfg(test)]
 mod tests;
@@ -89,9 +88,6 @@ pub(crate) trait Door: Send + Sync + 'static {
     /// # Errors
     /// It was removed, or never was a member.
     fn admit(&self, caller: u64) -> Result<(), PeerError>;
-
-    /// Calls a replica back, to find out whether its release is too old.
-    fn is_too_old(&self, caller: u64) -> Answer<bool>;
 }
 
 /// What one replica can ask of another.
@@ -140,10 +136,6 @@ pub trait PeerApi: Send + Sync + 'static {
     /// Asks which replicas the peer can call.
     fn reach(&self, _request: wire::ReachRequest) -> Answer<wire::ReachReply> {
         Box::pin(std::future::ready(Ok(wire::ReachReply::default())))
-    }
-    /// Finds out whether the peer's release is too old to take part.
-    fn is_too_old(&self) -> Answer<bool> {
-        Box::pin(std::future::ready(Ok(false)))
     }
 }
 

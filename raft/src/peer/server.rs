@@ -34,7 +34,7 @@ use super::{
     Door, PeerApi, PeerError, TlsState,
     boots::{Boots, Seat},
     caller::Caller,
-    client::{LOST, MESSAGE_BYTES_MAX, RELEASE, REMOVED},
+    client::{LOST, MESSAGE_BYTES_MAX, REMOVED},
     gate::{Arrival, Gate},
     io::{Tag, Whole},
     refused::Watched,
@@ -177,7 +177,7 @@ pub(crate) fn serve(listener: TcpListener, options: ServeOptions, stop: oneshot:
     let boots = Boots::new(rt.clone(), hold);
     let handshakes = Arc::new(Semaphore::new(handshakes));
 
-    let gate = Gate::of_peers(identity, metrics.clone(), door.clone());
+    let gate = Gate::of_peers(identity, metrics.clone(), door);
     let peer = PeerServer::new(Served(api.clone()))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -186,8 +186,6 @@ pub(crate) fn serve(listener: TcpListener, options: ServeOptions, stop: oneshot:
         links: InterceptedService::new(LinksServer::new(Served(api.clone())), gate.clone()),
         admin: InterceptedService::new(AdminServer::new(Served(api)), gate.clone()),
         store: StoreService::new(store, gate.of_store()),
-        door,
-        rt: rt.clone(),
     };
 
     let accept = accept(listener, rt.clone(), tls, metrics, (boots, handshakes.clone()), services);
@@ -205,8 +203,6 @@ struct Services {
     links: InterceptedService<LinksServer<Served>, Gate>,
     admin: InterceptedService<AdminServer<Served>, Gate>,
     store: StoreService,
-    door: Arc<dyn Door>,
-    rt: Rt,
 }
 
 impl Services {
@@ -229,24 +225,6 @@ impl Services {
         }
     }
 
-    /// Holds the call of a replica that does not send its release, until that replica has been called back.
-    fn call_when_known(
-        &mut self,
-        arrival: &Arrival,
-        request: http::Request<Body>,
-    ) -> BoxFuture<'static, Result<http::Response<Body>, Infallible>> {
-        let Caller::Replica(id) = arrival.caller else { return self.call(request) };
-        if request.headers().contains_key(RELEASE) {
-            return self.call(request);
-        }
-        let Some(called_back) = arrival.call_back.pending(&self.rt, &*self.door, id) else {
-            return self.call(request);
-        };
-
-        let mut services = self.clone();
-        called_back.then(move |_| services.call(request)).boxed()
-    }
-
     /// Serves one connection until it closes.
     async fn serve(self, io: PeerIo) {
         let arrival = io.tag.clone();
@@ -254,7 +232,7 @@ impl Services {
         let service = hyper::service::service_fn(move |mut request: http::Request<_>| {
             request.extensions_mut().insert(arrival.clone());
             let mut services = this.lock().unwrap_or_else(PoisonError::into_inner);
-            services.call_when_known(&arrival, request.map(Body::new))
+            services.call(request.map(Body::new))
         });
 
         let connection = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
@@ -347,7 +325,7 @@ async fn handshake(
         let why = format!("the key of {caller} was revoked, or its CA is no longer trusted");
         return Err((Turned::Revoked, why));
     }
-    let arrival = Arrival { caller, seat, watched: Arc::new(watched), call_back: Arc::default() };
+    let arrival = Arrival { caller, seat, watched: Arc::new(watched) };
     Ok(Whole::new(stream, arrival))
 }
 

@@ -67,24 +67,11 @@ fn identity(replica: u64) -> Identity {
     }
 }
 
-/// A replica that does not know `Links.Reach`.
-const TOO_OLD: u64 = 60;
-/// A replica that cannot be called back.
-const FIREWALLED: u64 = 61;
-
 struct Anybody;
 
 impl Door for Anybody {
     fn admit(&self, _: u64) -> Result<(), PeerError> {
         Ok(())
-    }
-
-    fn is_too_old(&self, caller: u64) -> Answer<bool> {
-        match caller {
-            TOO_OLD => std::future::ready(Ok(true)).boxed(),
-            FIREWALLED => std::future::pending().boxed(),
-            _ => std::future::ready(Ok(false)).boxed(),
-        }
     }
 }
 
@@ -664,16 +651,14 @@ async fn read_as(ca: &Ca, served: &Served, id: u64, release: Option<&str>) -> Re
 }
 
 #[tokio::test]
-async fn only_a_replica_that_is_known_to_be_too_old_is_refused() {
+async fn a_replica_that_sends_no_release_or_an_old_one_is_refused() {
     let ca = Ca::new();
     let served = served(&ca).await;
 
-    let refused = read_as(&ca, &served, TOO_OLD, None).await.unwrap_err();
-    assert!(refused.starts_with("replica 60 runs a release before 0.7.0"), "PEER-7: {refused}");
-    let refused = read_as(&ca, &served, 2, Some("0.6.0")).await.unwrap_err();
-    assert!(refused.starts_with("replica 2 runs 0.6.0"), "{refused}");
+    let refused = read_as(&ca, &served, 2, None).await.unwrap_err();
+    assert!(refused.starts_with("replica 2 runs a release before 0.8.0"), "PEER-7: {refused}");
+    let refused = read_as(&ca, &served, 2, Some("0.7.0")).await.unwrap_err();
+    assert!(refused.starts_with("replica 2 runs 0.7.0"), "{refused}");
 
-    assert_eq!(read_as(&ca, &served, 2, None).await, Ok(()));
-    assert_eq!(read_as(&ca, &served, FIREWALLED, None).await, Ok(()));
-    assert_eq!(read_as(&ca, &served, TOO_OLD, Some("0.8.0")).await, Ok(()), "it was upgraded");
+    assert_eq!(read_as(&ca, &served, 2, Some("0.8.0")).await, Ok(()), "it was upgraded");
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::{membership::health::majority, peer::wire::ReachReply};
 
-/// The replies of the other voters. One that did not respond is absent, and one before 0.7.0 has an empty reply.
+/// The replies of the other voters. One that did not respond is absent.
 pub(crate) struct Replies {
     pub(super) me: u64,
     /// The number of voters, including this replica.
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_peer_is_no_evidence_and_can_be_a_part_of_the_majority() {
+    fn an_empty_reply_is_no_evidence_and_can_be_a_part_of_the_majority() {
         let mut mixed = replies(3, &[]);
         mixed.by_peer.insert(3, ReachReply::default());
         assert!(!mixed.is_firewalled());

@@ -107,9 +107,6 @@ fn lack_of(missing: &str) -> String {
         () if is(Capability::Failover) => {
             "cannot take part in failover: its agent needs root and btrfs".to_owned()
         }
-        () if is(Capability::PresentRelease) => {
-            "its agent must run the present release; run `palisade cluster upgrade`".to_owned()
-        }
         () if is(Capability::PrivatePorts) => {
             "cannot keep a port private: its agent needs root and nft".to_owned()
         }

@@ -104,7 +104,6 @@ pub(super) fn enrolled(added: &Value) -> Outcome<Enrolled> {
     };
     let (cluster, lineage) = (text("/cluster")?, text("/lineage")?);
     let epoch = number(added, "/epoch");
-    // A replica of 0.7.0 sends none.
     let settings = added["settings"].as_object().cloned().unwrap_or_default();
     Ok(Enrolled {
         identity: join::identity(&cluster, &lineage, epoch, number(added, "/id")),

@@ -1,8 +1,6 @@
 //! `SEC-18` and `SEC-19`: the credentials that Palisade itself uses.
 
 use palisade_contract::{Code, Result};
-use palisade_state::command::{Kind, ReplicaReport};
-use palisade_values::release::OLDEST;
 use serde_json::{Value, json};
 
 use super::site::{credential_users, mark};
@@ -108,24 +106,6 @@ fn what_has_a_secret_keeps_it_when_it_becomes_a_credential_until_a_deploy_drops_
     as_operator(&world, "workloads.apply", &workload("web", &json!({"command": ["env"]}))).unwrap();
     assert_refused(&world, "workloads.apply", &web);
     assert_refused(&world, "workloads.rollback", &json!({"workload": "web", "to": 1}));
-}
-
-#[test]
-fn nothing_is_restricted_or_hidden_while_a_replica_runs_the_last_release() {
-    let world = with_secrets();
-    subscribe(&world);
-    let report = ReplicaReport {
-        replica: 2,
-        format_max: 1,
-        version: OLDEST.to_owned(),
-        ..Default::default()
-    };
-    world.store.apply(Kind::Report(report).into()).unwrap();
-
-    as_operator(&world, "workloads.apply", &workload("web", &task("webhook-key"))).unwrap();
-    let shown =
-        as_operator(&world, "subscriptions.get", &json!({"subscription": "pager"})).unwrap();
-    assert_eq!(shown["url"], "https://pager.test/key?a=b");
 }
 
 #[test]

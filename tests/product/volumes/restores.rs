@@ -33,7 +33,7 @@ struct Site {
     passes: u64,
     fails: fn(&Work) -> bool,
     refuses_deletes: bool,
-    /// Otherwise the agent deletes at once, as one of 0.7.0 does.
+    /// Otherwise the agent deletes at once.
     has_trash: bool,
     /// The passes whose backups the last job restored.
     restored: Vec<u64>,

@@ -184,7 +184,6 @@ fn a_router_that_cannot_be_converted_neither_opens_nor_removes_a_route() {
 /// The refusal of a deploy to an app that has routes at the `deployed` addresses.
 fn refusal_of(services: &Value, deployed: &[&str]) -> Option<String> {
     let mut options = on_network();
-    options.refuses_lost_protections = true;
     options.open_addresses = Some(deployed.iter().map(|one| (*one).to_owned()).collect());
     let file = json!({"name": "shop", "services": services}).to_string();
     app_of(&["compose.yaml"], &[("compose.yaml", &file)], &options).err()

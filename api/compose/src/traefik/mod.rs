@@ -47,7 +47,7 @@ struct Project<'a> {
     entry_points: Vec<(String, String)>,
     /// Entry points with their TLS options.
     tls_options: Vec<(String, String)>,
-    /// Whether routes can have `addSlash`, which a replica of the last release refuses.
+    /// Whether routes can have `addSlash`.
     adds_slashes: bool,
 }
 
@@ -77,7 +77,7 @@ pub(crate) fn add_routes(
         names: services.iter().map(|service| service.name.clone()).collect(),
         entry_points: setting(".http.middlewares"),
         tls_options: setting(".http.tls.options"),
-        adds_slashes: !options.for_older_nodes,
+        adds_slashes: !options.for_unkept_project,
     };
     let mut all = Vec::new();
     for (at, service) in services.iter().enumerate() {
@@ -103,9 +103,7 @@ pub(crate) fn add_routes(
         check_unused_guards(&project, at, service);
     }
     served::check(&options.served, &all, services);
-    if let Some(deployed) = &options.open_addresses
-        && options.refuses_lost_protections
-    {
+    if let Some(deployed) = &options.open_addresses {
         lost::check(&all, services, deployed);
     }
     // Beside a router with TLS, one without is its redirect, which the ingress sends by itself.

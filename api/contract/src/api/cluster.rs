@@ -28,7 +28,7 @@ pub struct ClusterMember {
     pub lag: Option<u64>,
     /// Milliseconds since it last responded to the leader.
     pub last_ack_ms: Option<u64>,
-    /// Whether it responds to the leader. Every voter reports this. Release 0.7.0 omits it.
+    /// Whether it responds to the leader. Every voter reports this.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health: Option<ReplicaHealth>,
     /// Whether the replica is drained: it takes no leadership, leases or agents.
@@ -42,7 +42,7 @@ pub struct ClusterMember {
 }
 
 impl ClusterMember {
-    /// Its health. Release 0.7.0 gives only the silence, and only as the leader.
+    /// Its health. If that is not reported, it follows from the silence.
     #[must_use]
     pub fn health(&self) -> ReplicaHealth {
         match self.health {

@@ -16,9 +16,9 @@ pub struct Consent {
     /// What the method is for.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) implied: BTreeSet<HarmKind>,
-    /// What gets a mere warning until the upgrade from 0.7.0 is complete.
+    /// Only stored jobs have this. It allows nothing.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub(super) tolerated: BTreeSet<HarmKind>,
+    tolerated: BTreeSet<HarmKind>,
     #[serde(skip_serializing_if = "Not::not")]
     is_automatic: bool,
     #[serde(skip_serializing_if = "Not::not")]
@@ -64,7 +64,7 @@ impl Consent {
         self.explicit.contains(&kind)
     }
 
-    pub(super) fn decide(&self, harm: &Harm, still_tolerates: bool) -> Decision {
+    pub(super) fn decide(&self, harm: &Harm) -> Decision {
         let is_covered = match harm.needs {
             Needs::Nothing => true,
             Needs::AnyConsent => self.implied.contains(&harm.kind),
@@ -82,8 +82,6 @@ impl Consent {
         if self.is_automatic && !harm.kind.is_severe() {
             return Decision::Warn;
         }
-
-        let was_tolerated = harm.needs == Needs::AnyConsent && self.tolerated.contains(&harm.kind);
-        if was_tolerated && still_tolerates { Decision::Warn } else { Decision::Refuse }
+        Decision::Refuse
     }
 }

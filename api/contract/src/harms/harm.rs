@@ -2,11 +2,10 @@
 
 use std::{fmt, str::FromStr};
 
-use palisade_state::View;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Code, Error, abridged, effects::Effect, release::cluster_runs_present};
+use crate::{Code, Error, abridged, effects::Effect};
 
 /// A kind of harm, by the name under which a user allows it.
 #[derive(
@@ -51,14 +50,6 @@ impl HarmKind {
         Self::JoinNetwork,
         Self::NoUndo,
     ];
-
-    /// Those of `kinds` that all replicas can read in a job or an approval. Until an upgrade is complete, nothing is
-    /// refused as one of the others.
-    #[must_use]
-    pub fn storable(view: &View, kinds: &[Self]) -> Vec<Self> {
-        let is_storable = |kind: &Self| *kind != Self::NoUndo || cluster_runs_present(view);
-        kinds.iter().copied().filter(is_storable).collect()
-    }
 
     /// Its name in `--allow` and in responses.
     #[must_use]
@@ -168,7 +159,7 @@ impl Harm {
         self
     }
 
-    /// Marks a likely mistake. A call needs a flag for it, even if its method implies its kind, and during an upgrade.
+    /// Marks a likely mistake. A call needs a flag for it, even if its method implies its kind.
     #[must_use]
     pub fn needing_explicit_consent(self) -> Self {
         Self { needs: Needs::ExplicitConsent, ..self }

@@ -6,12 +6,11 @@ use self::Grant::{Flag, Implies};
 use super::{
     Consent,
     HarmKind::{self, DeleteData, OpenRoute, StopIngress, StrandData},
-    stored,
 };
 
 enum Grant {
-    /// The user asks for it by name, as by removing a volume. For `OpenRoute` this counts only until an upgrade is
-    /// complete, because that harm then needs explicit consent.
+    /// The user asks for it by name, as by removing a volume. It does not cover a harm that needs explicit
+    /// consent, as an opened route does.
     Implies,
     /// This field of the input stands for `--allow`.
     Flag(&'static str),
@@ -43,7 +42,6 @@ impl Consent {
     /// The consent of a call by a caller who has given this one.
     pub(crate) fn for_call(&self, method: &str, input: &Value) -> Self {
         let mut consent = Self::allowing(&self.explicit_kinds());
-        consent.tolerated.extend(stored::tolerated_by(method));
         for (_, grant, kinds) in GRANTS.iter().filter(|(name, ..)| *name == method) {
             match grant {
                 Implies => consent.implied.extend(*kinds),

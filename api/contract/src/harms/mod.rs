@@ -104,11 +104,10 @@ pub fn admit(cx: &Context, tx: &mut Tx, harms: Vec<Harm>) -> Result<()> {
     if harms.is_empty() || planted::named("harm-not-checked") {
         return Ok(());
     }
-    let still_tolerates = stored::still_tolerates(tx.view())?;
 
     let mut refused = Vec::new();
     for harm in harms {
-        let decision = review.consent.decide(&harm, still_tolerates);
+        let decision = review.consent.decide(&harm);
         if decision == Decision::Refuse {
             refused.push(harm);
             continue;
@@ -125,7 +124,7 @@ pub fn admit(cx: &Context, tx: &mut Tx, harms: Vec<Harm>) -> Result<()> {
 pub fn report(cx: &Context, harms: Vec<Harm>) {
     let Some(review) = cx.review() else { return };
     for harm in harms {
-        let is_allowed = review.consent.decide(&harm, false) == Decision::Allow;
+        let is_allowed = review.consent.decide(&harm) == Decision::Allow;
         review.note(harm.reported(is_allowed));
     }
 }

@@ -38,13 +38,12 @@ pub type Contents = BTreeMap<String, Option<String>>;
 pub enum Request {
     /// Returns whether any file of the volume was exchanged outside a deploy.
     IsTouched,
-    /// Returns whether a copy of a directory is known to be as it was deployed. An agent of 0.7.0 refuses this.
+    /// Returns whether a copy of a directory is known to be as it was deployed.
     IsIntact { mount: String },
     /// Returns a [`Survey`] with the hashes of what was sent and of `paths`. It returns null if there is no such
     /// directory, or if its version is still `unless`.
     Survey { mount: String, paths: Vec<String>, unless: Option<String> },
-    /// The same in few bytes: `paths` follows with [`Link::send_changes`], and [`Columns`] come back in that way. An agent
-    /// of 0.7.0 refuses this.
+    /// The same in few bytes: `paths` follows with [`Link::send_changes`], and [`Columns`] come back in that way.
     SurveyChanges { mount: String, unless: Option<String> },
     /// These files follow, which take `bytes`. Returns a [`Received`].
     Put { mount: String, expected: Contents, bytes: u64, record: Record },

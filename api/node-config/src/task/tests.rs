@@ -4,21 +4,10 @@ use super::*;
 
 /// The fields that the oldest agent in the upgrade window knows: a type and its fields on each line. Add to it only
 /// when the window moves.
-const KNOWN: &str = include_str!("fields-0.7.0.txt");
+const KNOWN: &str = include_str!("fields-0.8.0.txt");
 
-/// Each later field as `Type.field`, and the JSON of a task that uses only that field.
-const ADDED: &[(&str, &str)] = &[
-    ("MountSettings.size_bytes_min", r#"{"settings": {"mounts": {"/a": {"sizeBytesMin": 1}}}}"#),
-    ("MountSettings.uid", r#"{"settings": {"mounts": {"/a": {"uid": 0}}}}"#),
-    ("MountSettings.gid", r#"{"settings": {"mounts": {"/a": {"gid": 0}}}}"#),
-    ("Settings.shared_files", SHARED_FILE),
-    ("SharedFile.tenant", SHARED_FILE),
-    ("SharedFile.volume", SHARED_FILE),
-    ("SharedFile.read_only", SHARED_FILE),
-    ("ContainerSettings.node_time_zone", r#"{"settings": {"container": {"nodeTimeZone": true}}}"#),
-];
-
-const SHARED_FILE: &str = r#"{"settings": {"sharedFiles": {"/a": {"volume": "a_FILE-a"}}}}"#;
+/// Each later field as `Type.field`, the capability of its release, and the JSON of a task that uses only that field.
+const ADDED: &[(&str, Capability, &str)] = &[];
 
 /// `Type.field` for each field in the files that define a task.
 fn fields() -> BTreeSet<String> {
@@ -41,18 +30,18 @@ fn needs(task: &str) -> BTreeSet<Capability> {
 }
 
 #[test]
-fn each_new_field_needs_the_present_release() {
+fn each_new_field_needs_the_capability_of_its_release() {
     let mut left = fields();
     for (name, own) in KNOWN.lines().map(|line| line.split_once(' ').unwrap()) {
         assert!(own.split(' ').all(|field| left.remove(&format!("{name}.{field}"))), "{name}");
     }
-    for (field, task) in ADDED {
-        assert!(needs(task).contains(&Capability::PresentRelease), "`Task::needs` ignores {field}");
+    for (field, release, task) in ADDED {
+        assert!(needs(task).contains(release), "`Task::needs` ignores {field}");
         assert!(left.remove(*field), "{field} does not exist");
     }
     assert!(
         left.is_empty(),
-        "add {left:?} to `Task::needs`, with `PresentRelease`, and to `ADDED`"
+        "add {left:?} to `Task::needs`, with the capability of this release, and to `ADDED`"
     );
 }
 

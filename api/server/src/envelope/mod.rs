@@ -344,7 +344,7 @@ impl Envelope {
             Box::pin(self.record_before(&call, "ok")).await?;
         }
         let mut cx = call.method_context(&self.context);
-        let consent = Consent::allowing(&HarmKind::storable(&call.view, allowed));
+        let consent = Consent::allowing(allowed);
         cx.context = cx.context.called_from(address).with_consent(consent);
         if is_filtered {
             return page::own_records(route, &cx, &call.view, &input, &call.options.page);

@@ -179,7 +179,7 @@ pub(super) fn tasks_to_wire((spec, options, assigned): Source<'_>) -> Vec<wire::
     tasks
 }
 
-/// Agents get the mark of a checked user as a label, because one of 0.7.0 would take it for a part of the name.
+/// Agents get the mark of a checked user as a label, and the name without it.
 fn label_checked_user(task: &mut wire::InstanceSpec) {
     use palisade_node_config::user::{CHECKED_LABEL, CHECKED_PREFIX};
 

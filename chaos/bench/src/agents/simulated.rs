@@ -18,7 +18,7 @@ use palisade_agent::{
 };
 use palisade_chaos_common::clock::{self, Clock};
 use palisade_chaos_rig::http::{self, BASE, Http, Request};
-use palisade_node_config::{Capability, wire::Level};
+use palisade_node_config::wire::Level;
 use palisade_proto::agent::{
     CommandOutcome, CommandUpdate, Heartbeat, Hello, InstancePhase, InstanceSpec, InstanceStatus,
     Inventory, JoinRequest, NodeSpec, Status, Up, Wanted, down, gateway_client::GatewayClient, up,
@@ -186,8 +186,7 @@ fn raise_open_files(needed: usize) -> Result<()> {
 fn inventory(name: &str) -> Inventory {
     let number: usize = name.trim_start_matches("sim-").parse().unwrap_or(0);
     let drivers = Level::ALL.iter().map(|level| level.name("process"));
-    let capabilities =
-        palisade_agent::BASELINE.iter().copied().chain([Capability::PresentRelease.name()]);
+    let capabilities = palisade_agent::BASELINE.iter().copied();
     Inventory {
         labels: [("rack".to_owned(), (number / RACK_NODES).to_string())].into_iter().collect(),
         hostname: name.to_owned(),
@@ -282,7 +281,6 @@ impl Agent {
             hash: self.spec.hash.clone(),
             fence: self.spec.fence,
             status: Some(self.status()),
-            takes_commands: true,
             ..Hello::default()
         };
         link.control.send(Up { msg: Some(up::Msg::Hello(hello)) }).await.ok()?;

@@ -74,6 +74,8 @@ impl tonic::service::Interceptor for Caller {
         metadata.insert("palisade-cluster", self.cluster.clone());
         metadata.insert("palisade-epoch", self.epoch.clone());
         metadata.insert("palisade-from", self.from.clone());
+        metadata
+            .insert("palisade-release", AsciiMetadataValue::from_static(env!("CARGO_PKG_VERSION")));
         Ok(request)
     }
 }

@@ -79,10 +79,7 @@ impl Binary {
         context_file: &Path,
         mut args: Vec<OsString>,
     ) -> Result<String> {
-        // The previous release, with which a rolling upgrade starts, has no such flag and no network by default.
-        if self.run(context_file, &words(&[&"init", &"--help"])).await?.contains("--no-network") {
-            args.push("--no-network".into());
-        }
+        args.push("--no-network".into());
         self.run(context_file, &args).await
     }
 

@@ -324,12 +324,7 @@ impl Machine {
 
     pub(crate) fn inventory(&self) -> Inventory {
         let variants = |driver| Level::ALL.map(|level| level.name(driver));
-        let own = [
-            Capability::Network,
-            Capability::PrivatePorts,
-            Capability::Failover,
-            Capability::PresentRelease,
-        ];
+        let own = [Capability::Network, Capability::PrivatePorts, Capability::Failover];
         // On the other machines, each copy of a task is an instance.
         let own =
             own.into_iter().chain((!self.number.is_multiple_of(3)).then_some(Capability::Runners));

@@ -93,11 +93,6 @@ impl Commit {
         })
     }
 
-    /// As the previous release takes it.
-    pub fn without_branch(self) -> Self {
-        Self { branch: None, time: None, ..self }
-    }
-
     /// Its branch and its short hash, with `-dirty` if files had changed since.
     pub fn label(&self) -> String {
         let branch = self.branch.as_ref().map(|name| format!("{name}@")).unwrap_or_default();
@@ -155,16 +150,17 @@ mod tests {
         let first = commit(directory, "first");
         assert_eq!(why(&first), None);
 
+        let without_branch = Commit { branch: None, time: None, ..first.clone() };
         let pulled = commit(directory, "pulled");
         assert_eq!(why(&first), None);
-        assert_eq!(why(&first.clone().without_branch()), None);
+        assert_eq!(why(&without_branch), None);
 
         run(directory, "reset --hard HEAD~");
         assert!(why(&pulled).unwrap().ends_with("lacks that commit"));
 
         run(directory, "checkout -b draft");
         assert!(why(&first).unwrap().ends_with("is not on its branch"));
-        assert!(why(&first.without_branch()).is_some());
+        assert!(why(&without_branch).is_some());
     }
 
     #[test]

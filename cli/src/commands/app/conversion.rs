@@ -69,7 +69,7 @@ pub(super) struct Record {
     joins_network: bool,
 }
 
-/// Replicas of the previous release refuse these fields, so each is sent only if it is set.
+/// Adds the settings that are in use.
 fn with_settings(mut input: Value, joins_network: bool, checkout: Option<&Checkout>) -> Value {
     if let Some(checkout) = checkout {
         input["checkout"] = json!(checkout);
@@ -121,7 +121,7 @@ pub(super) async fn in_cluster(
     target: &Target,
     (files, options): (&[PathBuf], &Options),
     joins_network: bool,
-    history: Option<&mut History>,
+    history: &mut History,
 ) -> Outcome<Option<(App, Record)>> {
     let Some(mut local) = compose::gather(files, options)? else {
         return Ok(not_kept("it is too large, or is not YAML"));
@@ -133,12 +133,12 @@ pub(super) async fn in_cluster(
     for _ in 0..ROUNDS_MAX {
         let project = json!(local.bundle);
         let input = json!({ "project": project, "openRoutes": crate::harms::is_allowed(HarmKind::OpenRoute) });
-        let checkout = history.as_deref().map(|history| Checkout {
+        let checkout = Checkout {
             memory: history.memory.clone(),
             choice: history.choice.clone(),
             tracked: tracked(&local, files, &options),
-        });
-        let input = with_settings(input, joins_network, checkout.as_ref());
+        };
+        let input = with_settings(input, joins_network, Some(&checkout));
         let call =
             target.whose.say(Call::post_query(format!("{}/convert", target.path())).json(input));
         let mut response: Response = match client.call(call).await {
@@ -164,14 +164,12 @@ pub(super) async fn in_cluster(
         offer_shell(&mut local, &mut response);
 
         if json!(local.bundle) == project {
-            if let Some(history) = history {
-                history.note(response.seen.take().unwrap_or_default());
-            }
+            history.note(response.seen.take().unwrap_or_default());
             if !response.conflicts.is_empty() {
                 return Err(conflict(target, response.conflicts));
             }
             let (app, record) = response.into_app(local.app, project, (files, &options))?;
-            return Ok(Some((app, Record { checkout, joins_network, ..record })));
+            return Ok(Some((app, Record { checkout: Some(checkout), joins_network, ..record })));
         }
     }
     Err(disagreement())

@@ -85,7 +85,7 @@ pub(super) struct Project {
     pub compose: Option<palisade_compose::App>,
     /// What the cluster is to keep of it, unless the project was converted here.
     pub record: Option<Record>,
-    /// What this checkout remembers of the app. `None` while a replica runs an older release.
+    /// What this checkout remembers of the app. `None` for a command that must not use or change that.
     pub history: Option<History>,
     /// Whether it is a Compose project's preview or staging copy.
     pub is_copy: bool,
@@ -121,7 +121,7 @@ impl ProjectFlags {
             self.note_copy(client, &mut options, &current, original.as_ref()).await?;
             let mut app;
             (app, record) = self
-                .convert_for(client, &target, (&files, &options), &defaults, history.as_mut())
+                .convert_for(client, &target, (&files, &options), &defaults, &mut history)
                 .await?;
             super::stored::check(client, self, &specs.header, &options, &target, &current, &app)
                 .await?;
@@ -142,8 +142,8 @@ impl ProjectFlags {
         }
         add_tenant(&mut document, &target);
         self.add_network(&mut document, &defaults)?;
-        add_source(&mut document, &files, &current, history.is_some());
-        if let Some(flags) = self.to_remember.as_ref().filter(|_| history.is_some()) {
+        add_source(&mut document, &files, &current);
+        if let Some(flags) = &self.to_remember {
             document["flags"] = json!(flags);
         }
         if let Some(original) = original {
@@ -165,22 +165,17 @@ impl ProjectFlags {
             deployed,
             compose,
             record,
-            history,
+            history: Some(history),
             is_copy: options.is_copy,
             origins,
         })
     }
 
-    fn history(
-        &self,
-        files: &Files,
-        target: &Target,
-        defaults: &Defaults,
-    ) -> Outcome<Option<History>> {
+    fn history(&self, files: &Files, target: &Target, defaults: &Defaults) -> Outcome<History> {
         let directory = files.directory.clone().unwrap_or_default();
         let choice = self.choice.to_choice()?;
-        let scope = defaults.checkout_scope.as_deref();
-        Ok(scope.map(|scope| History::open(&directory, scope, &target.name, choice)))
+        let scope = defaults.checkout_scope.as_deref().unwrap_or_default();
+        Ok(History::open(&directory, scope, &target.name, choice))
     }
 
     /// Puts the app on the cluster network, if the command asks for that.
@@ -225,7 +220,7 @@ impl ProjectFlags {
         target: &Target,
         (files, options): (&Files, &Options),
         defaults: &Defaults,
-        history: Option<&mut History>,
+        history: &mut History,
     ) -> Outcome<(palisade_compose::App, Option<Record>)> {
         let converted = if defaults.awaits_key {
             conversion::not_kept("a replica lacks the encryption key; see `palisade doctor`")
@@ -240,8 +235,11 @@ impl ProjectFlags {
                 // Only the cluster knows who may set labels, and which services must keep an earlier form.
                 let reason = "the cluster does not keep this project";
                 let limit = palisade_compose::LabelLimit { allowed: Default::default(), reason };
-                let options =
-                    Options { for_older_nodes: true, label_limit: Some(limit), ..options.clone() };
+                let options = Options {
+                    for_unkept_project: true,
+                    label_limit: Some(limit),
+                    ..options.clone()
+                };
                 (compose::to_deploy(&files.compose, &options)?, None)
             }
         };
@@ -464,11 +462,11 @@ fn has_network(defaults: &Defaults, current: &AppRecord) -> bool {
     *network == Network::Cluster
 }
 
-/// Adds the commit and the source to a document. Only the present release takes the commit's branch.
-fn add_source(document: &mut Value, files: &Files, current: &AppRecord, takes_branch: bool) {
+/// Adds the commit and the source to a document.
+fn add_source(document: &mut Value, files: &Files, current: &AppRecord) {
     let directory = files.directory.as_deref();
     if let Some(commit) = directory.and_then(Commit::of) {
-        document["commit"] = json!(if takes_branch { commit } else { commit.without_branch() });
+        document["commit"] = json!(commit);
     }
     document["source"] =
         json!(directory.and_then(Source::of).map(|source| source.added_to(current)));

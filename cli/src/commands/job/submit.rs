@@ -81,35 +81,20 @@ fn read(
     Ok(files)
 }
 
-/// Stores a schedule, with its template if the cluster can keep one. `call` returns a request without a body.
+/// Stores a schedule, with its template if it has one. `call` has no body yet.
 async fn put_schedule(
     client: &Client,
-    call: impl Fn() -> Call,
+    call: Call,
     file: &JobFile,
-    pipeline: Value,
+    mut pipeline: Value,
 ) -> Outcome<Answer> {
     let origin = &file.spec.origin;
-    let Some(template) = &file.template else {
-        return apply::send(client, origin, call().json(pipeline)).await;
-    };
-
-    // The cluster takes the steps from the template, as it does for each `schedule run`.
-    let mut with_template = pipeline.clone();
-    with_template["steps"] = json!([]);
-    with_template["template"] = template.clone();
-    match apply::send(client, origin, call().json(with_template)).await {
-        // Only a cluster that has a replica of the last release refuses the field as a whole.
-        Err(failure) if failure.problems.iter().any(|(pointer, _)| pointer == "/template") => {
-            let answer = apply::send(client, origin, call().json(pipeline)).await?;
-            let warning = format!(
-                "{origin}: the schedule keeps only these values of its variables, because the cluster's upgrade is not \
-                 finished; submit it again afterwards to use `palisade schedule run --var`"
-            );
-            output::warn(output::Harmless, warning);
-            Ok(answer)
-        }
-        answer => answer,
+    if let Some(template) = &file.template {
+        // The cluster takes the steps from the template, as it does for each `schedule run`.
+        pipeline["steps"] = json!([]);
+        pipeline["template"] = template.clone();
     }
+    apply::send(client, origin, call.json(pipeline)).await
 }
 
 async fn run_file(
@@ -136,7 +121,7 @@ async fn run_file(
         let job = apply::send(&client, origin, call).await?.body;
         return submit.announce_and_wait(session, &client, &job).await;
     };
-    let call = || Call::put(format!("{BASE}/schedules/{name}")).dry_run(submit.dry_run);
+    let call = Call::put(format!("{BASE}/schedules/{name}")).dry_run(submit.dry_run);
     let answer = put_schedule(&client, call, file, value.clone()).await?;
     if is_held(session, &answer, submit.no_wait).await? {
         return Ok(());

@@ -1,6 +1,6 @@
 //! The directories that services can write to. Each is a volume, which gets the directory's files and later its changes.
 
-use std::{collections::BTreeMap, path::Path, sync::Arc};
+use std::{collections::BTreeMap, path::Path};
 
 use palisade_apps::api::{DeployRecord, State as DeployState};
 use palisade_client::{BASE, Call, Client, segment};
@@ -463,29 +463,16 @@ impl Directories<'_> {
             .query("volume", volume)
             .query_some("seed", seed)
             .query_some("tenant", self.tenant);
-        let listing = Arc::new(listing);
-        let ask = async |sends_changes: bool| -> Outcome<(Option<String>, Merge)> {
-            let socket = Box::pin(self.client.websocket(call.clone(), PROTOCOL)).await?;
-            let mut tunnel = Tunnel::new(socket, Role::Client).await;
-            let listing = listing.clone();
-            let work = move |mut link: Link| {
-                if sends_changes {
-                    link.send_json(&())?;
-                    link.send_changes(&*listing)?;
-                } else {
-                    link.send_json(&*listing)?;
-                }
-                link.receive_json()
-            };
-            let outcome = Box::pin(over(&mut tunnel, work)).await;
-            tunnel.close(None).await;
-            Ok(outcome?)
+        let socket = Box::pin(self.client.websocket(call, PROTOCOL)).await?;
+        let mut tunnel = Tunnel::new(socket, Role::Client).await;
+        let work = move |mut link: Link| {
+            link.send_json(&())?;
+            link.send_changes(&listing)?;
+            link.receive_json()
         };
-        match ask(true).await {
-            // An agent of 0.7.0 takes only the whole listing.
-            Err(_) => ask(false).await,
-            answered => answered,
-        }
+        let outcome = Box::pin(over(&mut tunnel, work)).await;
+        tunnel.close(None).await;
+        Ok(outcome?)
     }
 
     /// Corrects the node's plan by what only this machine knows, and refuses what remains in conflict.

@@ -215,11 +215,7 @@ impl VolumeCommand {
         session.run(async {
             match self {
                 Self::Backup(Backup { volumes, store, consistency, new_repository, purge, submit }) => {
-                    let mut input = json!({ "store": store, "consistency": consistency, "newRepository": new_repository });
-                    // A replica of 0.7.0 refuses the field.
-                    if purge {
-                        input["purge"] = json!(true);
-                    }
+                    let input = json!({ "store": store, "consistency": consistency, "newRepository": new_repository, "purge": purge });
                     start(session, &submit, (&volumes, "backups"), input).await
                 }
                 Self::Restore(Restore { volumes, backup, store, into, node, only, switch, submit }) => {

@@ -3,9 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_compose::{Bundle, Conversion, Finding, Merged, checkout::Checkout};
-use palisade_contract::{
-    Check, Code, Error, MethodContext, Problems, Result, Warnings, release::cluster_runs_present,
-};
+use palisade_contract::{Check, Code, Error, MethodContext, Problems, Result, Warnings};
 use palisade_state::{Tx, View, json::from_value, planted};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -127,7 +125,7 @@ pub(crate) struct AppStaging {
 }
 
 /// `APP-14`: takes from a checkout's project only what its owner has changed.
-fn merge(view: &View, held: &Held, project: &Value, checkout: Option<&Value>) -> Result<Merged> {
+fn merge(held: &Held, project: &Value, checkout: Option<&Value>) -> Result<Merged> {
     // The parser's message could quote a password.
     let invalid = |_| {
         Error::new(Code::InvalidInput, "the project is not one that `palisade up` has gathered")
@@ -136,7 +134,7 @@ fn merge(view: &View, held: &Held, project: &Value, checkout: Option<&Value>) ->
     let mut bundle: Bundle = from_value(project).map_err(invalid)?;
     let checkout: Option<Checkout> = checkout.map(from_value).transpose().map_err(invalid)?;
     bundle.edits.clear();
-    if !cluster_runs_present(view) || planted::named("checkout-replaces-values") {
+    if planted::named("checkout-replaces-values") {
         return Ok(Merged { bundle, ..Merged::default() });
     }
 
@@ -204,7 +202,7 @@ pub(crate) fn convert(cx: &MethodContext, view: &View, input: ConvertApp) -> Res
     if input.open_routes {
         held.options.open_addresses = None;
     }
-    let mut merged = merge(view, &held, &input.project, input.checkout.as_ref())?;
+    let mut merged = merge(&held, &input.project, input.checkout.as_ref())?;
     let (mut conversion, record) = run(cx, view, &mut held, &merged.bundle)?;
     explain(&mut conversion, &mut merged, input.checkout.is_some());
 
@@ -242,7 +240,7 @@ pub(crate) fn stage(cx: &MethodContext, tx: &mut Tx, input: StageApp) -> Result<
     let mut held = Held::read(cx, tx, &input.tenant, &input.app)?;
     held.options.has_network |= input.join_network;
     held.options.open_addresses = None;
-    let merged = merge(tx.view(), &held, &input.project, input.checkout.as_ref())?;
+    let merged = merge(&held, &input.project, input.checkout.as_ref())?;
     refuse(&merged.conflicts).map_err(|error| error.hint("run the command again"))?;
     let (conversion, record) = run(cx, tx.view(), &mut held, &merged.bundle)?;
     refuse(&conversion.refusals)?;

@@ -78,7 +78,7 @@ pub struct AppDefaults {
     /// Whether only the encryption key is missing for that, as it is in a cluster's first seconds.
     #[serde(rename = "awaitsKey")]
     pub awaits_key: bool,
-    /// Names this cluster and the tenant in the history of a checkout. Absent while a replica runs an older release.
+    /// Names this cluster and the tenant in the history of a checkout. Always present.
     #[serde(rename = "checkoutScope", default, skip_serializing_if = "Option::is_none")]
     pub checkout_scope: Option<String>,
 }
@@ -91,13 +91,13 @@ pub(crate) fn defaults(cx: &MethodContext, view: &View, input: ListApps) -> Resu
     let can_encrypt = crate::project::vault::Vault::can_encrypt(&cx.context, view);
     Ok(AppDefaults {
         network: if is_enabled { Network::Cluster } else { Network::Node },
-        // The CLI of 0.7.0 silently drops settings unless these three are set.
+        // The CLI of 0.8.0 cannot read a response without these three.
         takes_source: true,
         takes_part: true,
         limits_restarts: true,
         takes_project: can_encrypt == Some(true),
         awaits_key: can_encrypt == Some(false),
-        checkout_scope: palisade_contract::release::cluster_runs_present(view).then_some(scope),
+        checkout_scope: Some(scope),
     })
 }
 

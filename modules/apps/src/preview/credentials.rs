@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use palisade_contract::{
     MethodContext, Result,
     harms::{self, Harm, HarmKind},
-    release::cluster_runs_present,
     secrets::APP_VALUE_PREFIX,
 };
 use palisade_state::{Tx, View};
@@ -201,9 +200,9 @@ pub(crate) fn settle(
     row: &mut AppRow,
     request: &mut Request,
 ) -> Result<Option<String>> {
-    // A clone has these limits whatever its values, and a copy from before the upgrade keeps what it has.
+    // A clone has these limits whatever its values, and a copy from before 0.8.0 keeps what it has.
     let is_new = row.version == 0 && request.cause == Cause::Up && request.restore.is_none();
-    if is_new && row.is_copy() && row.cloned.is_none() && cluster_runs_present(view) {
+    if is_new && row.is_copy() && row.cloned.is_none() {
         row.shared_credentials = Some(SharedCredentials::default());
     }
     let Some(mut shared) = row.shared_credentials.clone() else { return Ok(None) };

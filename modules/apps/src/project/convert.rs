@@ -53,7 +53,6 @@ impl Held {
         let mut options = options_of(cx, &view, &row)?;
         options.open_addresses = Some(open_addresses(app, &document));
         let (secrets, deployed) = (BTreeMap::new(), json!(document));
-        options.for_older_nodes = deferred::is_for_older_nodes(&cx.context, &view, &deployed)?;
         let mut held = Self { row, record, files, vault, options, secrets, deployed };
         held.find_secrets(cx, &view)?;
         Ok(held)
@@ -125,7 +124,7 @@ impl Held {
             let document = &mut conversion.app.document;
             let unedited =
                 deferred::members(&self.deployed, document, || Some(recorded()?.document));
-            if !unedited.is_empty() && palisade_contract::release::cluster_runs_present(view) {
+            if !unedited.is_empty() {
                 document["unedited"] = json!(unedited);
             }
             self.name_secrets(cx, view, &mut conversion.app)?;
@@ -195,8 +194,7 @@ fn options_of(cx: &MethodContext, view: &View, row: &AppRow) -> Result<Options> 
         name: Some(row.name.clone()),
         updates_in_waves: true,
         unsets_variables: true,
-        hides_all_variables: palisade_contract::release::cluster_runs_present(view),
-        refuses_lost_protections: palisade_contract::release::cluster_runs_present(view),
+        hides_all_variables: true,
         joins_directories_except: nesting::joins_except(&cx.context, view, row)?,
         has_network: if row.is_up(&cx.context, view)? {
             row.latest(view)?.network == Network::Cluster

@@ -3,14 +3,10 @@
 //! The converter always returns the present form. A conversion also lists the members whose files have not changed, and
 //! that are deployed in an earlier form. A deploy gives those their earlier form again, unless they change anyway.
 //!
-//! To defer a conversion, add its inverse to [`undo`]. If the last release cannot run it, leave it out while
-//! [`Options::for_older_nodes`](palisade_compose::Options::for_older_nodes) is set, and add it to [`needs_present`].
+//! To defer a conversion, add its inverse to [`undo`].
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{Context, Result, node::Capability, release::cluster_runs_present};
-use palisade_inventory::NodeQuestions;
-use palisade_state::View;
 use serde_json::Value;
 
 use super::{entries, entry, tasks};
@@ -20,13 +16,6 @@ fn undo(deployed: &Value, task: &mut Value) {
     undo_labels(deployed, task);
     undo_owners(deployed, task);
     undo_files(deployed, task);
-}
-
-/// Whether a task has a form that replicas or agents of 0.7.0 cannot run.
-fn needs_present(task: &Value) -> bool {
-    task["files"].as_object().is_some_and(|files| files.values().any(has_owner))
-        || task["fileVolumes"].is_object()
-        || task["container"]["nodeTimeZone"] == true
 }
 
 /// 0.7.0 mounted each file read-only, and left out the node's time zone.
@@ -115,15 +104,4 @@ pub(super) fn members(
         entry(&recorded, member.name).is_some_and(|old| old.value == member.value)
     });
     members.into_iter().map(|member| member.name.to_owned()).collect()
-}
-
-/// Whether an app's conversions must suit replicas or agents of 0.7.0. It never goes back, because that would restart it.
-pub(super) fn is_for_older_nodes(cx: &Context, view: &View, deployed: &Value) -> Result<bool> {
-    if tasks(deployed, "").iter().filter_map(|at| deployed.pointer(at)).any(needs_present) {
-        return Ok(false);
-    }
-    let mut nodes = cx.ports.nodes.get()?.list(view)?;
-    nodes.retain(|node| node.applies_its_spec() && node.capabilities().has_driver("docker"));
-    let are_upgraded = nodes.iter().all(|node| node.supports(Capability::PresentRelease));
-    Ok(!are_upgraded || !cluster_runs_present(view))
 }

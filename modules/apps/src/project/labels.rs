@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use palisade_compose::{Bundle, LabelLimit};
-use palisade_contract::{MethodContext, Result, release::cluster_runs_present};
+use palisade_contract::{MethodContext, Result};
 use palisade_state::View;
 use palisade_workloads::apps::access::allows_labels;
 use serde_json::Value;
@@ -38,9 +38,7 @@ pub(super) fn limit(
         return Ok(None);
     }
 
-    let reason = if !cluster_runs_present(view) {
-        "the cluster's upgrade is not complete"
-    } else if bundle.is_copy || row.original.is_some() || row.cloned.is_some() {
+    let reason = if bundle.is_copy || row.original.is_some() || row.cloned.is_some() {
         "a proxy could take this copy for the original"
     } else if access::is_limited(cx, view, &row.tenant)? {
         "a role for an app cannot add any; an operator can, with `palisade up --force-recreate`"

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use palisade_contract::{
     Code, Context, Result, SecretRef,
     app_access::SECRET_SEPARATOR,
-    release::cluster_runs_present,
     secrets::{APP_FILES_PREFIX, AppSecrets},
 };
 use palisade_state::{Tx, View};
@@ -57,7 +56,7 @@ pub(super) fn collect(
             old.push(name);
         }
     }
-    if old.is_empty() || !cluster_runs_present(&view) {
+    if old.is_empty() {
         return Ok(());
     }
 

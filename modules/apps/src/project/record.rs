@@ -64,7 +64,7 @@ impl Record {
         Ok(tx.get(&RECORDS, &numbered(&app.key(), version))?.unwrap_or_default().record)
     }
 
-    /// An empty record has no row, so nothing is written while a replica lacks the table.
+    /// An empty record has no row.
     pub fn write(&self, tx: &mut Tx, app: &AppRow, version: u64) -> Result<()> {
         let key = numbered(&app.key(), version);
         if Self::read(tx, app, version)? == *self {

@@ -1,7 +1,7 @@
 //! Refuses the keys of a project that would not be honoured. An app keeps those that its deployed files have.
 
 use palisade_compose::{App, Finding};
-use palisade_contract::{Context, Result, node::Node, release::cluster_runs_present};
+use palisade_contract::{Context, Result, node::Node};
 use palisade_state::View;
 use palisade_workloads::network;
 
@@ -13,7 +13,7 @@ pub(super) fn refusals(
     deployed: impl FnOnce() -> Option<App>,
 ) -> Result<Vec<Finding>> {
     let mut found = keys(cx, view, app)?;
-    if found.is_empty() || !cluster_runs_present(view) {
+    if found.is_empty() {
         return Ok(Vec::new());
     }
     if let Some(deployed) = deployed() {

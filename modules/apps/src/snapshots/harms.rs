@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use palisade_contract::{
     Context, Result,
     harms::{self, Harm, HarmCheck, HarmKind},
-    release::cluster_runs_present,
 };
 use palisade_instances::volumes::VolumeRow;
 use palisade_node_config::volume_names::Role;
@@ -69,9 +68,7 @@ impl Loss {
             for mut loss in Self::find(tx, tenant, &is_lost)? {
                 // The snapshots of a clone or a preview do not outlast it.
                 let app = APPS.get(tx.view(), &scoped(tenant, &loss.app))?;
-                loss.goes_to_trash = !is_purge
-                    && cluster_runs_present(tx.view())
-                    && app.is_some_and(|app| !app.value.is_disposable());
+                loss.goes_to_trash = !is_purge && app.is_some_and(|app| !app.value.is_disposable());
                 all.push(loss);
             }
         }

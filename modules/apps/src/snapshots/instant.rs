@@ -5,10 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_contract::{
-    Code, Context, Error, Finding, Result, Severity, release::cluster_runs_present,
-    risks::full_name,
-};
+use palisade_contract::{Code, Context, Error, Finding, Result, Severity, risks::full_name};
 use palisade_instances::{upkeep::Storage, volumes::VolumeRow};
 use palisade_inventory::NodeQuestions;
 use palisade_node_config::volume_names::image_path;
@@ -60,10 +57,6 @@ pub(crate) fn choose(view: &View, app: &mut AppRow, mode: SnapshotMode) -> Resul
 /// Refuses to turn the setting on while a service of the document would keep its data in an image's `VOLUME`, which
 /// stays plain.
 pub(crate) fn require_convertible(view: &View, app: &AppRow, document: &Document) -> Result<()> {
-    if !cluster_runs_present(view) {
-        return Ok(());
-    }
-
     for volume in app.data_volumes(view)? {
         let Some(path) = image_path(&volume.name) else { continue };
         let Some(member) = app.members.iter().find(|member| member.owns(&volume.name)) else {

@@ -3,9 +3,7 @@
 //! # Invariants
 //! - `UNDO-11` An `up` runs a one-off step on an app's data only after a snapshot, or with consent to lack one.
 
-use palisade_contract::{
-    Code, Error, Result, Warning, harms::HarmKind, node::Node, release::cluster_runs_present,
-};
+use palisade_contract::{Code, Error, Result, Warning, harms::HarmKind, node::Node};
 use palisade_jobs::{Outcome, Step};
 use palisade_state::{Tx, View, planted};
 use palisade_volumes::snapshots::{Capturing, Limits, Uploading};
@@ -67,8 +65,7 @@ pub(crate) fn before_deploy(
     }
 
     // Nothing may hold up a rollback, and data that is thrown away needs no undo.
-    let guards_step =
-        runs_step && cause == Cause::Up && !app.is_disposable() && cluster_runs_present(view);
+    let guards_step = runs_step && cause == Cause::Up && !app.is_disposable();
     Ok(Some(Taking { occasion: Occasion::Deploy, guards_step, ..Taking::default() }))
 }
 

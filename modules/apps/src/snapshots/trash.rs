@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_contract::{Code, Context, Error, NodeId, Result, release::cluster_runs_present};
+use palisade_contract::{Code, Context, Error, NodeId, Result};
 use palisade_instances::{
     disks::DISKS,
     volumes::{Expiry, VOLUMES},
@@ -69,7 +69,7 @@ pub(crate) fn is_needed(
     snapshot: &Snapshot,
     extent: Extent,
 ) -> Result<bool> {
-    if !cluster_runs_present(view) || app.trial().is_some() || planted::named("trash-skipped") {
+    if app.trial().is_some() || planted::named("trash-skipped") {
         return Ok(false);
     }
     let mut is_needed =
@@ -183,7 +183,7 @@ pub(crate) fn destroy(
     }
     // Only the row knows which backups belong to it.
     snapshot.save(tx, app)?;
-    if extent == Extent::Backups && cluster_runs_present(tx.view()) {
+    if extent == Extent::Backups {
         // If the job fails, the deletion is repeated. If not, that only deletes the row.
         put(tx, app, &snapshot, extent)?;
     } else {
@@ -198,7 +198,7 @@ pub(crate) fn forget(tx: &mut Tx, key: &String) -> Result<()> {
     Ok(tx.delete(&SNAPSHOTS, key)?)
 }
 
-/// It writes only if there is an entry, because a replica of 0.7.0 does not have the table.
+/// Deletes a snapshot's entry in the trash, if it has one.
 fn take_out(tx: &mut Tx, key: &String) -> Result<()> {
     if tx.get(&TRASH, key)?.is_some() {
         tx.delete(&TRASH, key)?;

@@ -7,7 +7,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use palisade_contract::{Error, Result, Warning, node::InstancePhase};
 use palisade_inventory::NodeQuestions;
 use palisade_jobs::{JobState, Jobs, Outcome, Step, StepSpec};
-use palisade_node_config::{Capability, compose::Import};
+use palisade_node_config::compose::Import;
 use palisade_state::{Tx, planted};
 use palisade_volumes::snapshots::{Importing, Part};
 use palisade_workloads::{
@@ -248,21 +248,17 @@ fn retire(step: &mut Step<'_>, tx: &mut Tx, own: &TakeOver) -> Result<Outcome> {
     };
 
     let node = own.choice.node(step.cx, tx.view())?;
-    let why = if node.supports(Capability::PresentRelease) {
-        match importing.retire(step, tx)? {
-            Continue(script) => {
-                step.output("note", format!(
-                    "Docker's old volumes are set aside, so a script that reads them fails. A directory that Git does not \
-                     track follows once a service writes to it. Nothing is deleted: `sh {script}` on {} undoes this",
-                    node.name
-                ));
-                return Ok(Outcome::Done);
-            }
-            Break(Outcome::Failed(why)) => why,
-            Break(outcome) => return Ok(outcome),
+    let why = match importing.retire(step, tx)? {
+        Continue(script) => {
+            step.output("note", format!(
+                "Docker's old volumes are set aside, so a script that reads them fails. A directory that Git does not \
+                 track follows once a service writes to it. Nothing is deleted: `sh {script}` on {} undoes this",
+                node.name
+            ));
+            return Ok(Outcome::Done);
         }
-    } else {
-        format!("the agent of {} is too old to set it aside", node.name)
+        Break(Outcome::Failed(why)) => why,
+        Break(outcome) => return Ok(outcome),
     };
 
     // The app runs with its data, so the deploy has not failed.

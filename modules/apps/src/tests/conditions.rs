@@ -25,7 +25,7 @@ fn a_stopped_app_is_not_running() {
     power(&world, "stop", &["worker", "db"]);
     assert_eq!(condition(&world), "stopped");
     assert_eq!(world.call("apps.list", json!({}))[0]["condition"]["state"], "stopped");
-    // The last release's CLI knows only these states.
+    // `state` has no value for a stopped app.
     assert_eq!(world.state(), "running");
 
     power(&world, "start", &["web", "worker", "db"]);

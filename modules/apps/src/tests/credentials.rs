@@ -73,8 +73,10 @@ fn a_copy_that_cannot_be_confined_needs_consent_once() {
     world.run_sharing("apps.up", app("staging", "test", "canary"));
     assert_eq!(world.up(app("staging", "next", "canary"))["change"], "updated");
 
-    world.bench.before_upgrade(|| _ = world.up(app("old", "test", "canary")));
-    assert_eq!(world.up(app("old", "test", "canary"))["change"], "unchanged");
+    // A copy from before 0.8.0 needs none.
+    world.up(app("old", "test", "other"));
+    world.bench.remove_field(crate::records::APPS.name(), "sharedCredentials");
+    assert_eq!(world.up(app("old", "test", "canary"))["change"], "updated");
 }
 
 #[test]

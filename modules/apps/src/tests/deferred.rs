@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::world::World;
+use crate::records::DOCUMENTS;
 
 const COMPOSE: &str = "
 x-box: &box
@@ -21,10 +22,32 @@ configs: {site: {content: text}}
 secrets: {key: {file: key.txt}}
 ";
 
+fn remove(value: &mut Value, fields: &[&str]) {
+    match value {
+        Value::Object(object) => {
+            object.retain(|name, _| !fields.contains(&name.as_str()));
+            if let Some(Value::Object(container)) = object.get_mut("container") {
+                container.remove("labels");
+            }
+            object.values_mut().for_each(|inner| remove(inner, fields));
+        }
+        Value::Array(items) => items.iter_mut().for_each(|inner| remove(inner, fields)),
+        _ => {}
+    }
+}
+
 impl World {
     fn deploy_compose(&self, compose: &str, key: &str) -> Value {
         let files = json!({"compose.yaml": compose, "key.txt": key});
         self.run("apps.deploy", json!({"app": "shop", "files": files}))
+    }
+
+    /// Deploys the files as 0.7.0 did: without the labels of containers, and without these fields.
+    fn deploy_without(&self, compose: &str, fields: &[&str]) {
+        let files = json!({"compose.yaml": compose, "key.txt": "first"});
+        self.call("apps.deploy", json!({"app": "shop", "files": files}));
+        self.bench.rewrite_rows(DOCUMENTS.name(), |document| remove(document, fields));
+        self.pass(2);
     }
 
     /// The services whose containers have their label.
@@ -36,12 +59,12 @@ impl World {
     }
 }
 
-/// The app was deployed before the replica and the nodes were upgraded.
+/// Release 0.7.0 has deployed the app.
 fn upgraded() -> (World, tempfile::TempDir) {
     let (world, keys) = World::with_keys();
-    world.bench.before_upgrade(|| drop(world.deploy_compose(COMPOSE, "first")));
+    world.deploy_without(COMPOSE, &["uid", "gid"]);
     for node in ["a", "b"] {
-        world.connect(node, &[palisade_node_config::Capability::PresentRelease.name()]);
+        world.connect(node, &[]);
     }
     assert_eq!(world.state(), "running");
     (world, keys)
@@ -87,15 +110,6 @@ fn a_variable_that_changes_a_service_gives_it_the_present_form() {
 }
 
 #[test]
-fn an_owner_waits_until_the_nodes_can_set_it() {
-    let (world, _keys) = World::with_keys();
-    let response = world.deploy_compose(COMPOSE, "first");
-    assert_eq!(world.state(), "running");
-    assert!(response["warnings"].to_string().contains("uid: has no effect until"), "{response}");
-    assert_eq!(world.labelled(), ["web", "db", "cache"]);
-}
-
-#[test]
 fn a_file_becomes_writable_with_the_next_change_of_its_service() {
     let compose = "
 services:
@@ -105,9 +119,9 @@ services:
     volumes: ['./key.txt:/state', '/etc/localtime:/etc/localtime:ro']
     x-palisade: {update: {minHealthy: 0s}}";
     let (world, _keys) = World::with_keys();
-    world.bench.before_upgrade(|| drop(world.deploy_compose(compose, "first")));
+    world.deploy_without(compose, &["fileVolumes", "nodeTimeZone"]);
     for node in ["a", "b"] {
-        world.connect(node, &[palisade_node_config::Capability::PresentRelease.name()]);
+        world.connect(node, &[]);
     }
     assert_eq!(world.deploy_compose(compose, "first")["change"], "unchanged");
     assert!(world.task_of("shop-web")["fileVolumes"].is_null());
@@ -124,9 +138,9 @@ fn a_private_file_gets_its_mode_with_the_next_change_of_its_service() {
 services:
   web: {image: 'box:1', command: [serve], volumes: ['./key.txt:/key:ro'], x-palisade: {update: {minHealthy: 0s}}}";
     let (world, _keys) = World::with_keys();
-    world.bench.before_upgrade(|| drop(world.deploy_compose(compose, "first")));
+    world.deploy_compose(compose, "first");
     for node in ["a", "b"] {
-        world.connect(node, &[palisade_node_config::Capability::PresentRelease.name()]);
+        world.connect(node, &[]);
     }
     let up = |mode: u32| {
         let project = json!({

@@ -14,6 +14,15 @@ fn document(release: &str) -> Value {
     document
 }
 
+/// Release 0.7.0 has deployed the app.
+fn upgraded() -> World {
+    let world = World::new();
+    world.call("apps.up", document("v1"));
+    world.bench.remove_field(crate::records::DEPLOYS.name(), "exempt");
+    world.pass(2);
+    world
+}
+
 /// Whether the web service, the schedule and the step are exempt from the default user.
 fn keep_root(world: &World) -> [bool; 3] {
     let mut tx = palisade_state::Tx::new(world.bench.view());
@@ -35,8 +44,7 @@ fn a_new_app_gets_no_exemption() {
 
 #[test]
 fn an_earlier_app_keeps_root_until_its_users_change_and_after_a_rollback() {
-    let world = World::new();
-    world.bench.before_upgrade(|| drop(world.up(document("v1"))));
+    let world = upgraded();
     assert_eq!(world.up(document("v1"))["change"], "unchanged");
     world.up(document("v2"));
     assert_eq!(keep_root(&world), [true; 3]);
@@ -54,8 +62,7 @@ fn an_earlier_app_keeps_root_until_its_users_change_and_after_a_rollback() {
 
 #[test]
 fn a_snapshot_records_what_each_member_keeps() {
-    let world = World::new();
-    world.bench.before_upgrade(|| drop(world.up(document("v1"))));
+    let world = upgraded();
     let mut named = document("v1");
     named["workloads"][0]["task"]["user"] = json!("web");
     world.up(named);

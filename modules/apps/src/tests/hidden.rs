@@ -44,15 +44,25 @@ fn a_value_of_a_file_reaches_its_service_as_a_secret() {
     assert_eq!(world.run("apps.deploy", project("shop", "canary"))["change"], "unchanged");
 }
 
+/// Deploys a project as 0.7.0 did, which hid no value of a file.
+fn deploy_in_plain_text(world: &World, project: Value) {
+    world.call("apps.deploy", project);
+    world.bench.rewrite_rows(crate::records::DOCUMENTS.name(), |document| {
+        let env = document["workloads"][0]["task"]["env"].as_object_mut().unwrap();
+        for value in env.values_mut().filter(|value| value.is_object()) {
+            *value = json!(world.hidden(value));
+        }
+    });
+    world.pass(2);
+}
+
 #[test]
-fn the_upgrade_hides_a_value_only_when_it_changes() {
+fn a_value_that_is_deployed_in_plain_text_is_hidden_only_when_it_changes() {
     let (world, _keys) = World::with_keys();
     let mut preview = project("pr", "other");
     preview["expires"] = json!("1h");
-    world.bench.before_upgrade(|| {
-        world.run("apps.deploy", project("shop", "first"));
-        world.run("apps.deploy", preview.clone());
-    });
+    deploy_in_plain_text(&world, project("shop", "first"));
+    deploy_in_plain_text(&world, preview.clone());
     assert_eq!(world.task_of("shop-web")["env"]["PASSWORD"], "first");
     world.effects();
 

@@ -190,7 +190,7 @@ fn a_restore_is_refused_unless_the_disk_and_the_other_pools_have_the_space() {
 fn a_least_size_reaches_the_node_and_must_fit_the_size_of_a_pair() {
     let world = World::with_volumes();
     give_btrfs(&world);
-    world.connect("a", &[Capability::PresentRelease.name()]);
+    world.connect("a", &[]);
     let mut document = with_mode(shop("v1", "true"), "instant");
     document["workloads"][1]["minVolumeSize"] = json!("3GiB");
     world.up(document.clone());

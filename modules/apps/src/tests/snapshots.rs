@@ -125,9 +125,10 @@ fn a_migration_under_dev_runs_with_a_warning_if_its_data_cannot_be_copied() {
 }
 
 #[test]
-fn a_rollback_and_a_deploy_without_a_step_or_during_an_upgrade_need_no_undo() {
+fn a_rollback_and_a_deploy_without_a_step_need_no_undo() {
     let world = without_undo();
-    world.bench.before_upgrade(|| drop(world.up(shop("v2", "true"))));
+    world.bench.request("apps.up", shop("v2", "true")).allowing(HarmKind::NoUndo).send().unwrap();
+    world.pass(2);
     assert_eq!(world.state(), "running");
 
     world.run("apps.rollback", json!({"app": "shop", "runSteps": true}));

@@ -141,16 +141,13 @@ fn a_take_over_of_an_app_with_data_needs_a_choice() {
 }
 
 #[test]
-fn the_old_data_is_set_aside_after_a_success_by_an_agent_that_can() {
-    let present = [palisade_node_config::Capability::PresentRelease.name()];
-    for (capabilities, failing, is_asked, says) in [
-        (&present[..], "", true, "Nothing is deleted"),
-        (&present[..], "retireProject on a", true, "still in place"),
-        (&present[..], "importProject on a", false, "as it was before"),
-        (&[][..], "", false, "too old"),
+fn the_old_data_is_set_aside_after_a_success() {
+    for (failing, is_asked, says) in [
+        ("", true, "Nothing is deleted"),
+        ("retireProject on a", true, "still in place"),
+        ("importProject on a", false, "as it was before"),
     ] {
         let world = beside_compose();
-        world.connect("a", capabilities);
         world.failing_work.set(failing);
         let deploy = world.up(world.taking_over(document("shop", &["db"]), None));
         world.pass(3);

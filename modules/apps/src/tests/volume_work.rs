@@ -100,7 +100,8 @@ impl World {
                 .unwrap();
             commands.answered(&mut tx, &command.id, (id, &session()), &answer).unwrap();
             assert!(self.bench.store.apply(tx.build().unwrap().into()).unwrap().is_applied());
-            if !work.is_null() {
+            // A notice of the trash changes no data.
+            if !work.is_null() && work["kind"] != "trash" {
                 self.effects.borrow_mut().push(what);
             }
             count += 1;

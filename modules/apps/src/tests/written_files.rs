@@ -21,7 +21,7 @@ fn project(state: &str) -> Value {
 fn an_edit_needs_consent_once_the_file_is_written_and_a_rollback_does_not() {
     let (world, _keys) = World::with_keys();
     for node in ["a", "b"] {
-        world.connect(node, &[palisade_node_config::Capability::PresentRelease.name()]);
+        world.connect(node, &[]);
     }
     world.run("apps.deploy", project("one"));
     world.run("apps.deploy", project("two"));

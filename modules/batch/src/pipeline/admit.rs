@@ -1,6 +1,6 @@
 //! The checks of a pipeline that depend on the cluster.
 
-use palisade_contract::{Code, Context, Error, Problems, Result, release::cluster_runs_present};
+use palisade_contract::{Context, Problems, Result};
 use palisade_state::{Tx, View};
 use palisade_workloads::{
     exemptions,
@@ -8,7 +8,7 @@ use palisade_workloads::{
 };
 
 use super::{Pipeline, PipelineStep};
-use crate::{schedule::SCHEDULES, workspace};
+use crate::schedule::SCHEDULES;
 
 impl Pipeline {
     /// `EXEMPT-1`: gives each task the exemptions that it keeps from the task of its name in `before`. It also gives
@@ -36,14 +36,6 @@ impl Pipeline {
     /// Checks what depends on the cluster: resources, secrets and the tenant's isolation.
     pub(crate) fn admit(&self, cx: &Context, tx: &mut Tx) -> Result<()> {
         cx.ports.tenant_open(tx, &self.tenant)?;
-        let is_new = self.priority.is_some() || self.steps.iter().any(|step| step.interruptible);
-        if is_new && !cluster_runs_present(tx.view()) {
-            let detail = "`priority` and `interruptible` need every replica to run this release";
-            return Err(Error::new(Code::InvalidState, detail)
-                .hint("finish the upgrade with `palisade cluster upgrade`, or leave them out"));
-        }
-        self.admit_steps(tx.view())?;
-        workspace::admit(tx.view(), self)?;
         let schedule =
             tx.get(&SCHEDULES, &self.key())?.filter(|row| row.pipeline.app() == self.app());
         let steps = schedule.iter().flat_map(|row| &row.pipeline.steps);

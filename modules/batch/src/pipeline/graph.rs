@@ -1,8 +1,7 @@
 //! The graph of steps that a pipeline becomes.
 
-use palisade_contract::{Code, Error, Result, approvals::Scoped, release::cluster_runs_present};
+use palisade_contract::{Result, approvals::Scoped};
 use palisade_jobs::{Copies, EDGES_MAX, Edge, PlanError, STEPS_MAX, StepSpec, approval_step};
-use palisade_state::View;
 use serde_json::json;
 
 use super::{Pipeline, PipelineStep};
@@ -19,15 +18,8 @@ const APPROVAL_KIND: &str = "jobs.approve";
 pub(crate) enum Layout {
     /// As a sweep, unless each has its own volumes or client.
     Sweeps,
-    /// Each as a step of the job, as a replica of release 0.7.0 needs and has stored them.
+    /// Each as a step of the job, as release 0.7.0 has stored them. Only a rerun of such a job has this.
     Separate,
-}
-
-impl Layout {
-    /// That of a new job.
-    pub fn of(view: &View) -> Self {
-        if cluster_runs_present(view) { Self::Sweeps } else { Self::Separate }
-    }
 }
 
 impl PipelineStep {
@@ -70,24 +62,6 @@ impl Pipeline {
         if count > EDGES_MAX {
             let error = PlanError::TooMany { what: "dependencies", count, limit: EDGES_MAX };
             return Err(error.to_string());
-        }
-        Ok(())
-    }
-
-    /// Refuses steps that the cluster cannot run yet.
-    pub(super) fn admit_steps(&self, view: &View) -> Result<()> {
-        let is_new = |step: &PipelineStep| {
-            step.for_each.is_some()
-                || !step.retry_on.is_empty()
-                || step.count > Some(SEPARATE_COPIES_MAX)
-        };
-        if Layout::of(view) == Layout::Separate
-            && (self.steps.iter().any(is_new) || self.check_size(Layout::Separate).is_err())
-        {
-            let detail =
-                "`forEach`, `retryOn` and so many copies need every replica to run this release";
-            return Err(Error::new(Code::InvalidState, detail)
-                .hint("finish the upgrade with `palisade cluster upgrade`"));
         }
         Ok(())
     }

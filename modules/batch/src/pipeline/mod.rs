@@ -9,14 +9,13 @@ use std::collections::BTreeMap;
 
 pub(crate) use graph::{Layout, SEPARATE_COPIES_MAX};
 use palisade_contract::{
-    Check, Code, Error, Problem, Problems, Result,
+    Check, Error, Problems, Result,
     id::{NAME_RULE, is_name},
     input::{nearest, pointer_segment},
-    release::cluster_runs_present,
 };
 use palisade_jobs::{Dag, JobRequest, PlanError, StepSpec};
 use palisade_scheduler::placement::rules::PRIORITY_MAX;
-use palisade_state::{View, json::from_value};
+use palisade_state::json::from_value;
 use palisade_workloads::spec::Span;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -148,21 +147,6 @@ impl Pipeline {
                 format!("`template` is {size} bytes long, but the limit is {TEMPLATE_BYTES_MAX}");
             problems.add(at, rule);
         }
-    }
-
-    /// Refuses the fields that a replica of the last release would drop.
-    pub(crate) fn admit_release(&self, view: &View) -> Result<()> {
-        let fields = [("deadline", self.deadline.is_some()), ("template", self.template.is_some())];
-        let used = fields.iter().find(|(_, is_used)| *is_used);
-        let Some((field, _)) = used.filter(|_| !cluster_runs_present(view)) else { return Ok(()) };
-
-        let detail = format!("`{field}` needs every replica to run this release");
-        let mut error = Error::new(Code::InvalidState, detail)
-            .hint("finish the upgrade with `palisade cluster upgrade`, or leave it out");
-        // `job submit` stores a schedule without its template when it sees this pointer.
-        let message = "cannot be used during the upgrade".to_owned();
-        error.problems.push(Problem { pointer: format!("/{field}"), message });
-        Err(error)
     }
 
     fn check_cleanup(&self, at: &str, problems: &mut Problems) {

@@ -150,12 +150,11 @@ fn apply(cx: &MethodContext, tx: &mut Tx, pipeline: Pipeline) -> Result<Schedule
 
 pub(crate) fn store(cx: &MethodContext, tx: &mut Tx, pipeline: Pipeline) -> Result<ScheduleRecord> {
     let spec = pipeline.schedule.clone().ok_or_else(|| invalid("/schedule", "is required"))?;
-    pipeline.admit_release(tx.view())?;
     pipeline.admit(&cx.context, tx)?;
     let key = pipeline.key();
     // A job that is too large is refused now, and not when it is due.
     let mut trial = Tx::new(tx.view().clone());
-    let request = pipeline.job(Layout::of(tx.view()), Some(&format!("schedule/{key}")))?;
+    let request = pipeline.job(Layout::Sweeps, Some(&format!("schedule/{key}")))?;
     cx.context.service::<Jobs>()?.submit(&cx.context, &mut trial, request)?;
     trial.build()?;
     let before = tx.get_versioned(&SCHEDULES, &key)?;
@@ -228,8 +227,8 @@ fn run(cx: &MethodContext, tx: &mut Tx, input: RunSchedule) -> Result<JobRecord>
         variables.into_iter().map(|(name, text)| (name, setting(text))).collect();
     let once = |pipeline| Pipeline { reason, schedule: None, template: None, ..pipeline };
     if values.is_empty() {
-        let (pipeline, layout) = (once(stored), Layout::of(tx.view()));
-        return runs::submit_manual(cx, tx, &pipeline, |lease| pipeline.job(layout, lease));
+        let pipeline = once(stored);
+        return runs::submit_manual(cx, tx, &pipeline, |lease| pipeline.job(Layout::Sweeps, lease));
     }
     // Other values give another pipeline, which gets no more than if the caller had sent it.
     submit::run(cx, tx, once(stored.with_values(&values)?))

@@ -270,7 +270,7 @@ fn fire(cx: &Context, tx: &mut Tx, key: &String) -> Result<()> {
 
 /// Returns why no job was submitted, if none was.
 fn submit(cx: &Context, tx: &mut Tx, row: &mut ScheduleRow, due_ms: u64) -> Result<Option<String>> {
-    let mut request = row.pipeline.job(Layout::of(tx.view()), row.lease().as_deref())?;
+    let mut request = row.pipeline.job(Layout::Sweeps, row.lease().as_deref())?;
     request.data["dueAt"] = rfc3339(due_ms).into();
     request.subject = format!("{} at {}", row.pipeline.name, rfc3339(due_ms).replace(".000", ""));
     request.created_by.clone_from(&row.created_by);

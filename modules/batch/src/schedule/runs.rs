@@ -179,7 +179,6 @@ pub(crate) fn submit_manual(
     pipeline: &Pipeline,
     plan: impl FnOnce(Option<&str>) -> Result<JobRequest>,
 ) -> Result<JobRecord> {
-    pipeline.admit_release(tx.view())?;
     pipeline.admit(&cx.context, tx)?;
     pipeline.check_quota(tx.view())?;
     let (jobs, key) = (cx.context.service::<Jobs>()?, pipeline.key());

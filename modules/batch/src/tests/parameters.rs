@@ -75,7 +75,8 @@ fn a_schedule_without_variables_runs_as_it_is_stored_and_keeps_its_overlap() {
     let steps = json!([{"name": "s", "task": {"command": ["slow", "${var.day}"]}}]);
     let when = json!({"cron": "@daily", "overlap": "skip"});
     let pipeline = json!({"name": "p", "schedule": when, "steps": steps});
-    world.bench.before_upgrade(|| drop(world.call("schedules.apply", pipeline.clone())));
+    world.call("schedules.apply", pipeline);
+    world.bench.remove_field(crate::schedule::SCHEDULES.name(), "exemptions");
 
     assert!(world.refusal("schedules.run", run(&json!({"day": "x"}))).contains("has no variable"));
     let job = world.submit("schedules.run", json!({"name": "p", "reason": "backfill"}));
@@ -131,7 +132,8 @@ fn a_value_that_changes_a_task_takes_its_exemptions_away() {
     let world = World::new(&["a"]);
     let steps = json!([{"name": "load", "task": {"command": ["true"]}}]);
     let earlier = json!({"name": "p", "schedule": {"cron": "@daily"}, "steps": steps});
-    world.bench.before_upgrade(|| drop(world.call("schedules.apply", earlier.clone())));
+    world.call("schedules.apply", earlier);
+    world.bench.remove_field(crate::schedule::SCHEDULES.name(), "exemptions");
     world.call("schedules.apply", backfill());
 
     for (day, expected) in [("today", Value::Null), ("monday", json!([]))] {
@@ -183,21 +185,4 @@ fn a_deadline_is_a_duration_above_zero() {
     for deadline in ["0s", "soon"] {
         assert!(world.refusal("jobs.run", with_deadline(deadline)).contains("/deadline: "));
     }
-}
-
-#[test]
-fn new_fields_are_refused_during_an_upgrade() {
-    let world = World::new(&["a"]);
-    let mut scheduled = with_deadline("1h");
-    scheduled["schedule"] = json!({"cron": "@daily"});
-    world.bench.before_upgrade(|| {
-        for (method, input, pointer) in [
-            ("jobs.run", with_deadline("1h"), "/deadline"),
-            ("schedules.apply", scheduled.clone(), "/deadline"),
-            ("schedules.apply", backfill(), "/template"),
-        ] {
-            let refusal = world.refusal(method, input);
-            assert!(refusal.starts_with("INVALID_STATE") && refusal.contains(pointer), "{refusal}");
-        }
-    });
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use palisade_contract::{Module, Result};
 use palisade_jobs::{JobsModule, process::stuck_jobs};
 use palisade_metrics::{Collectors, Samples};
-use palisade_state::command::{Kind, ReplicaReport};
 use serde_json::{Value, json};
 
 use super::world::{Kills, World};
@@ -364,27 +363,6 @@ fn bad_priorities_and_interruptible_clients_are_refused() {
     attached["steps"][0]["attach"] = json!({});
     let refusal = world.refusal("jobs.run", attached);
     assert!(refusal.contains("/steps/0/interruptible: cannot be used with attach"), "{refusal}");
-}
-
-#[test]
-fn during_an_upgrade_tasks_wait_at_the_quota_and_the_new_fields_are_refused() {
-    let world = with_quotas(&json!({"instances": 1}));
-    let report = ReplicaReport {
-        replica: 9,
-        format_max: world.bench.view().format(),
-        version: "0.7.0".to_owned(),
-        ..Default::default()
-    };
-    world.bench.store.apply(Kind::Report(report).into()).unwrap();
-    for pipeline in [with_priority(sweep("p", 1, 1.0), 0), interruptible(sweep("p", 1, 1.0))] {
-        assert!(world.refusal("jobs.run", pipeline).starts_with("INVALID_STATE"));
-    }
-    let first = world.start(sweep("first", 1, 1.0));
-    world.start(sweep("second", 1, 1.0));
-    assert_eq!(world.bench.view().count("job_processes"), 1);
-    world.cancel(&first);
-    world.pass(2);
-    assert_eq!(world.take_effects().last().unwrap(), "start second.t.0 slow");
 }
 
 /// Provides the collectors before the other modules start.

@@ -39,7 +39,8 @@ fn an_earlier_schedule_keeps_root_and_a_new_one_cannot_claim_it() {
     use palisade_workloads::spec::Exemption;
 
     let (world, daily) = (World::new(&["a"]), json!({"cron": "@daily"}));
-    world.bench.before_upgrade(|| drop(world.call("schedules.apply", pipeline("true", &daily))));
+    world.call("schedules.apply", pipeline("true", &daily));
+    world.bench.remove_field(crate::schedule::SCHEDULES.name(), "exemptions");
     world.call("schedules.apply", pipeline("false", &daily));
     let mut new = pipeline("true", &daily);
     new["name"] = json!("q");
@@ -54,7 +55,8 @@ fn an_earlier_schedule_keeps_root_and_a_new_one_cannot_claim_it() {
 #[test]
 fn a_pipeline_gets_no_exemption_from_the_name_of_a_schedule() {
     let (world, daily) = (World::new(&["a"]), json!({"cron": "@daily"}));
-    world.bench.before_upgrade(|| drop(world.call("schedules.apply", pipeline("true", &daily))));
+    world.call("schedules.apply", pipeline("true", &daily));
+    world.bench.remove_field(crate::schedule::SCHEDULES.name(), "exemptions");
 
     let jobs = world.bench.context.service::<palisade_jobs::Jobs>().unwrap();
     for (program, expected) in [("true", Value::Null), ("false", json!([]))] {

@@ -188,10 +188,6 @@ fn a_workspace_is_checked_at_the_submit() {
     assert!(overlapping.contains("/steps/0/workspace: overlaps"), "{overlapping}");
     let apart = refusal(json!([step("a", "true", &[]), changed("pool", json!("gpu"))]));
     assert!(apart.contains("/steps/1/pool: must be that of step \"a\""), "{apart}");
-
-    world.bench.before_upgrade(|| {
-        assert!(refusal(json!([step("a", "true", &[])])).starts_with("INVALID_STATE"));
-    });
 }
 
 #[test]
@@ -209,10 +205,7 @@ fn a_shared_volume_belongs_to_its_pipeline() {
 fn a_submit_that_would_leave_data_under_the_name_of_a_step_is_refused() {
     let world = cluster(&["a"]);
     let steps = [sharing("extract", "true", "work")];
-    world.bench.before_upgrade(|| {
-        run(&world, &steps);
-        assert_eq!(volumes(&world), ["extract_work"]);
-    });
+    run(&world, &[sharing("extract", "true", "extract_work")]);
 
     let pipeline = json!({"name": "etl", "steps": steps});
     let error = world.bench.call("jobs.run", pipeline.clone()).unwrap_err();
@@ -233,11 +226,12 @@ fn a_stored_schedule_and_a_rerun_keep_their_volumes_until_the_mounts_change() {
     let schedule =
         |steps: &[Value]| json!({"name": "etl", "schedule": {"cron": "@daily"}, "steps": steps});
     let steps = [sharing("extract", "false", "work")];
-    let mut failed = String::new();
-    world.bench.before_upgrade(|| {
-        world.call("schedules.apply", schedule(&steps));
-        failed = run(&world, &steps);
+    world.call("schedules.apply", schedule(&steps));
+    // Release 0.7.0 stored the short name.
+    world.bench.rewrite_rows(crate::schedule::SCHEDULES.name(), |row| {
+        row["pipeline"]["steps"][0]["task"]["mounts"][0]["volume"] = json!("work");
     });
+    let failed = run(&world, &steps);
 
     rerun(&world, &failed);
     run(&world, &steps);

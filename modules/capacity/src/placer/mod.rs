@@ -17,7 +17,6 @@ use std::{
 use futures::future::BoxFuture;
 use palisade_contract::{
     Context, ReconcileContext, Reconciler, Result, ShardBy, module::Run, ports::Misfit,
-    release::cluster_runs_present,
 };
 use palisade_scheduler::placement::{
     index::{Explanation, Id, Index, Outside, Request},
@@ -292,10 +291,7 @@ impl Pass<'_> {
     ) -> Result<Option<Status>> {
         let mut covered = 0;
         // With equal shares on several nodes, room on one of them may be of no use.
-        if index.may_interrupt(request, &self.scale)
-            && !request.ask.class.strategy.counts_nodes()
-            && cluster_runs_present(&self.view)
-        {
+        if index.may_interrupt(request, &self.scale) && !request.ask.class.strategy.counts_nodes() {
             (covered, self.interrupted) = index.interruptions(
                 (request, outside),
                 &self.scale,

@@ -6,7 +6,6 @@ use palisade_contract::{
     Context, Result,
     node::Capability,
     ports::{Demand, Misfit},
-    release::cluster_runs_present,
 };
 use palisade_scheduler::placement::{
     Amount,
@@ -45,7 +44,6 @@ pub(crate) struct Gate {
     pub reserved: BTreeMap<String, Amount>,
     /// See [`NEEDS`].
     pub needs: Vec<String>,
-    runs_present: bool,
 }
 
 /// A request as the pool takes it.
@@ -76,7 +74,7 @@ impl Gate {
             *sum = sum.plus(row.amount);
         }
         let needs = NEEDS.get(view, &name.to_owned())?.map(|row| row.value).unwrap_or_default();
-        Ok(Self { pool, reserved, needs, runs_present: cluster_runs_present(view) })
+        Ok(Self { pool, reserved, needs })
     }
 
     /// What a tenant has reserved and does not use.
@@ -127,7 +125,7 @@ impl Gate {
             ));
         }
         let driver = demand.driver.split(['.', '+']).next().unwrap_or_default();
-        if !tenant.is_empty() && !pool.policy.tenants.allows_driver(driver, self.runs_present) {
+        if !tenant.is_empty() && !pool.policy.tenants.allows_driver(driver) {
             limits.push((
                 0,
                 format!("pool {name} does not allow tenants the {driver} driver"),

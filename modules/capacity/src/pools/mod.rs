@@ -16,7 +16,6 @@ use palisade_contract::{
     id::{NAME_RULE, is_name},
     input::pointer_segment,
     node::Capability,
-    release::cluster_runs_present,
     tenants::{rows_of, sweep},
 };
 use palisade_scheduler::placement::{rules::PRIORITY_MAX, strategy::Strategy};
@@ -141,15 +140,14 @@ impl Default for TenantRights {
 }
 
 impl TenantRights {
-    /// Whether tenants can use a driver. `runs_present` is the answer of [`cluster_runs_present`]: until then, the pool
-    /// cannot list a third party's driver that its tenants use.
+    /// Whether tenants can use a driver.
     #[must_use]
-    pub fn allows_driver(&self, driver: &str, runs_present: bool) -> bool {
+    pub fn allows_driver(&self, driver: &str) -> bool {
         match &self.drivers {
             _ if driver == "process" && !self.process_driver => false,
             Some(listed) => listed.iter().any(|name| name == driver),
             // Another driver can run processes as well.
-            None => self.process_driver || driver == "docker" || !runs_present,
+            None => self.process_driver || driver == "docker",
         }
     }
 }
@@ -269,10 +267,6 @@ pub(crate) fn policy(view: &View, name: &str) -> Result<Policy> {
 pub(crate) fn put(cx: &Context, tx: &mut Tx, pool: &Pool) -> Result<()> {
     let mut problems = Problems::default();
     pool.check("", &mut problems);
-    if pool.policy.tenants.drivers.is_some() && !cluster_runs_present(tx.view()) {
-        let message = "needs all replicas to run this release; finish the upgrade first";
-        problems.add("/policy/tenants/drivers", message);
-    }
     let validators = cx.extensions::<dyn PolicyValidator>(POLICY_EXTENSION)?;
     validators.iter().for_each(|validator| validator.code.validate(pool, &mut problems));
     for id in pool.policy.extensions.keys().filter(|id| validators.iter().all(|one| one.id != *id))

@@ -163,9 +163,6 @@ fn bad_requests_and_offers_are_refused() {
     ] {
         assert_eq!(set(&bench, &bad, change).unwrap_err().code, Code::InvalidInput, "{bad}");
     }
-    bench.before_upgrade(|| {
-        assert_eq!(set(&bench, &json!({"gpu": 3}), "set").unwrap_err().code, Code::InvalidState);
-    });
 }
 
 proptest! {

@@ -408,19 +408,6 @@ fn many_tenants_share_a_pass_that_takes_several_transactions() {
 }
 
 #[test]
-fn a_weight_waits_for_the_end_of_an_upgrade() {
-    let World { bench, .. } = World::new(&[]);
-    let create = |name: &str, weight: u32| {
-        bench.call("tenants.create", json!({"name": name, "weight": weight}))
-    };
-    bench.before_upgrade(|| {
-        create("a", 1).unwrap();
-        assert_eq!(create("b", 2).unwrap_err().code, Code::InvalidState);
-    });
-    assert_eq!(create("b", 2).unwrap()["weight"], 2);
-}
-
-#[test]
 fn a_tenant_learns_nothing_of_a_pool_that_it_does_not_own() {
     let world = World::new(&[1]);
     for name in ["default", "absent"] {

@@ -3,7 +3,7 @@
 //! # Invariants
 //! - `SEC-19` No response, event, audit record or error has the path or the query of a webhook's URL.
 
-use palisade_contract::{release::cluster_runs_present, time::rfc3339};
+use palisade_contract::time::rfc3339;
 use palisade_state::{Versioned, View};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -134,8 +134,7 @@ pub(super) fn record(
         name: row.name.clone(),
         tenant: row.tenant.clone(),
         description: row.description.clone(),
-        // An older replica would store the shown URL, if a client sent it back.
-        url: if cluster_runs_present(view) { shown_url(&row.url) } else { row.url.clone() },
+        url: shown_url(&row.url),
         sink: row.sink.clone(),
         notifier: row.notifier.clone(),
         types: row.types.clone(),

@@ -1,8 +1,6 @@
 //! Finds the owner of a standalone token or join token, and suspends those of a principal that leaves (`IAM-14`).
 
-use palisade_contract::{
-    MethodContext, Result, release::cluster_runs_present, suspension::Suspension,
-};
+use palisade_contract::{MethodContext, Result, suspension::Suspension};
 use palisade_state::{Tx, planted};
 
 use super::Credential;
@@ -58,7 +56,7 @@ fn is_last_admin_token(tx: &mut Tx, token: &TokenRow) -> Result<bool> {
 pub(crate) fn suspend_tokens(cx: &MethodContext, tx: &mut Tx, name: &str) -> Result<LeftBehind> {
     let mut left = LeftBehind::default();
     // `admin` stands for the installer of the cluster, and is disabled only to close the way in through the CA's key.
-    if name == ADMIN || !cluster_runs_present(tx.view()) || planted::named("owners-tokens-stay") {
+    if name == ADMIN || planted::named("owners-tokens-stay") {
         return Ok(left);
     }
 

@@ -2,10 +2,7 @@ use palisade_contract::{
     Code, Module, Principal,
     restored::{Change, Trust},
 };
-use palisade_state::{
-    Tx,
-    command::{Kind, ReplicaReport},
-};
+use palisade_state::Tx;
 use serde_json::{Value, json};
 
 use super::{
@@ -146,24 +143,6 @@ fn disabling_admin_suspends_nothing() {
     let input = json!({"secretSha256": hash(2), "name": "rescue", "roles": ["cluster-admin"]});
     world.call_as(&root, "apiTokens.create", input).unwrap();
     assert!(disable(&world, "admin")["suspendedTokens"].is_null());
-}
-
-#[test]
-fn nothing_is_suspended_during_an_upgrade_until_the_principal_is_disabled_again() {
-    let (world, script, _) = with_leaver();
-    let report = |version: &str| {
-        let version = version.to_owned();
-        let report = ReplicaReport { replica: 1, format_max: 1, version, ..Default::default() };
-        world.store.apply(Kind::Report(report).into()).unwrap();
-    };
-
-    report("0.7.0");
-    disable(&world, "leaver");
-    report(env!("CARGO_PKG_VERSION"));
-    assert!(world.present(&script).is_ok());
-
-    disable(&world, "leaver");
-    assert!(world.present(&script).is_err());
 }
 
 /// `IAM-15`

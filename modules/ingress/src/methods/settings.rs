@@ -7,7 +7,7 @@ use std::{
 
 use palisade_contract::{
     Check, Code, Context, Error, Method, MethodContext, Nothing, Problems, Resource, Result, Verb,
-    effects::Effect, id::is_name, release::cluster_runs_present,
+    effects::Effect, id::is_name,
 };
 use palisade_inventory::NodeQuestions;
 use palisade_provider::http::is_allowed_url;
@@ -185,13 +185,9 @@ fn are_forwarding_headers(list: &[String]) -> bool {
     list.len() <= PROXIES_MAX && (list == ["none"] || list.iter().all(is_forwarding))
 }
 
-/// The headers to store. A replica of the last release would drop them.
-fn trusted_headers(view: &View, names: &[String]) -> Result<Vec<String>> {
-    if !cluster_runs_present(view) {
-        return Err(Error::new(Code::InvalidState, "not all replicas know trusted headers yet")
-            .hint("complete the upgrade with `palisade cluster upgrade`"));
-    }
-    Ok(names.iter().filter(|name| *name != "none").map(|name| name.to_ascii_lowercase()).collect())
+/// The headers to store.
+fn trusted_headers(names: &[String]) -> Vec<String> {
+    names.iter().filter(|name| *name != "none").map(|name| name.to_ascii_lowercase()).collect()
 }
 
 fn directory_url(text: &str) -> &str {
@@ -426,7 +422,7 @@ fn enable(cx: &MethodContext, tx: &mut Tx, input: EnableIngress) -> Result<Ingre
     };
 
     if let Some(names) = &input.trusted_headers {
-        row.trusted_headers = trusted_headers(tx.view(), names)?;
+        row.trusted_headers = trusted_headers(names);
     }
     if let Some(host) = input.default_certificate {
         row.default_certificate = default_certificate(tx.view(), host.to_ascii_lowercase())?;

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use palisade_contract::{
     Context, Result,
     harms::{Consent, Harm, HarmKind},
-    release::cluster_runs_present,
 };
 use palisade_state::{Changes, Tx, planted};
 use palisade_workloads::{
@@ -35,7 +34,7 @@ pub(crate) fn harms(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<
     }
 
     // A failed deploy must come back. It returns to the ports that were open when it began.
-    if cluster_runs_present(tx.view()) && cx.consent() != Consent::automatic() {
+    if cx.consent() != Consent::automatic() {
         harms.extend(by_tenant.values().flatten().filter_map(opened_port));
     }
     Ok(harms)
@@ -73,7 +72,6 @@ fn of_tenant(tx: &mut Tx, tenant: &str, changes: &[SpecChange]) -> Result<Vec<Ha
         now: Table::new(&mut for_now, tenant, Moment::Now, &changed),
         before: Table::new(&mut for_before, tenant, Moment::Settled, &changed),
         after: Table::new(tx, tenant, Moment::Settled, &changed),
-        is_deploy_consent: !cluster_runs_present(&view) || planted::named("deploy-opens-route"),
     };
 
     // A host's first route takes all its paths from the wildcard, and the removal of its last one gives them back.
@@ -114,8 +112,6 @@ struct Sides<'a> {
     now: Table<'a>,
     before: Table<'a>,
     after: Table<'a>,
-    /// Until the upgrade is complete, deploying a spec counts as consent to what it lacks.
-    is_deploy_consent: bool,
 }
 
 impl Sides<'_> {
@@ -186,7 +182,7 @@ impl Sides<'_> {
             // Another member of the app may get that route in a later step.
             harm = harm.possibly_temporary();
         }
-        if !self.is_deploy_consent || old.route.move_to == new.workload {
+        if !planted::named("deploy-opens-route") || old.route.move_to == new.workload {
             harm = harm.needing_explicit_consent();
         }
         harm

@@ -3,7 +3,7 @@
 //! A container that still runs keeps its progress. Once it has exited, its agent either reports that as a failure, or
 //! waits for the engine to start it again, which ends here.
 
-use palisade_contract::{Context, Result, node::Node, release::cluster_runs_present};
+use palisade_contract::{Context, Result, node::Node};
 use palisade_node_config::{
     container::{ENGINE_GRACE_MS, ENGINE_UNAVAILABLE},
     wire,
@@ -27,7 +27,7 @@ pub(super) fn check(cx: &Context, tx: &mut Tx, node: &Node) -> Result<()> {
     let down_since = cx.ports.nodes.get()?.engine_down_since(&view, &node.id)?;
     let is_overdue =
         down_since.is_some_and(|since_ms| since_ms + ENGINE_GRACE_MS <= view.clock().now_ms);
-    if !is_overdue || !cluster_runs_present(&view) {
+    if !is_overdue {
         return Ok(());
     }
 

@@ -401,8 +401,7 @@ impl Process {
 
 #[expect(clippy::missing_errors_doc, reason = "each fails if a record cannot be read or written")]
 impl Step<'_> {
-    /// Starts a process, whose log becomes the step's. The step is woken whenever the process changes. If this fails
-    /// with `QUOTA_EXCEEDED`, as it can during an upgrade, it has written nothing.
+    /// Starts a process, whose log becomes the step's. The step is woken whenever the process changes.
     pub fn start_process(
         &mut self,
         tx: &mut Tx,
@@ -598,10 +597,6 @@ pub fn interrupt_unplaced(
     ids: &BTreeSet<InstanceId>,
     why: &str,
 ) -> Result<bool> {
-    // Release 0.7.0 would count the interruption as a failed attempt.
-    if !palisade_contract::release::cluster_runs_present(tx.view()) {
-        return Ok(false);
-    }
     let mut unplaced = Vec::new();
     for id in ids {
         match get(tx.view(), id)? {

@@ -13,9 +13,7 @@ use std::{
 };
 
 use palisade_capacity::service::Pools;
-use palisade_contract::{
-    Code, Context, Error, Result, ports::Demand, release::cluster_runs_present, tenants::Amounts,
-};
+use palisade_contract::{Code, Context, Error, Result, ports::Demand, tenants::Amounts};
 use palisade_scheduler::placement::rules::PRIORITY_MAX;
 use palisade_state::{Tx, View};
 use palisade_tenancy::Headroom;
@@ -63,7 +61,7 @@ impl Process {
     ) -> Result<()> {
         self.require_volumes(tx)?;
         let view = tx.view().clone();
-        if self.tenant.is_empty() || amounts == Amounts::default() || !cluster_runs_present(&view) {
+        if self.tenant.is_empty() || amounts == Amounts::default() {
             self.charge(cx, tx, amounts)?;
             return self.request(cx, tx, *demand);
         }

@@ -1,9 +1,6 @@
 //! Workflows that succeed, are refused, fail and are cancelled.
 
-use palisade_contract::{
-    Code, Sweep,
-    node::{Capability, NodePhase},
-};
+use palisade_contract::{Code, Sweep, node::NodePhase};
 use serde_json::json;
 
 use super::world::{SHA256, UUID, World};
@@ -52,11 +49,7 @@ fn a_machine_is_installed_for_a_new_owner_only_after_all_its_disks_are_erased() 
     };
     assert!(is_refused());
 
-    assert!(erase().unwrap_err().detail.contains("upgraded"));
-    world.bench.nodes.change("site", |node| {
-        node.facts.drivers.push(Capability::PresentRelease.name().to_owned());
-        node.tenant = "acme".to_owned();
-    });
+    world.bench.nodes.change("site", |node| node.tenant = "acme".to_owned());
     assert!(erase().unwrap_err().detail.contains("belongs to a tenant"));
     world.bench.nodes.change("site", |node| node.tenant.clear());
 

@@ -4,10 +4,7 @@ use std::sync::Arc;
 
 use palisade_contract::{
     Check, Code, Context, Error, Method, MethodContext, NodeId, Result, Verb, Watched,
-    method::Records,
-    node::{Capability, Node},
-    release::cluster_runs_present,
-    time::rfc3339,
+    method::Records, node::Node, time::rfc3339,
 };
 use palisade_inventory::NodeQuestions;
 use palisade_jobs::{JobRequest, Jobs};
@@ -136,13 +133,8 @@ fn site_of(cx: &Context, tx: &Tx, machine: &Machine) -> Result<Node> {
     Ok(node)
 }
 
-/// Fails unless this site can erase the machine, and can be trusted to.
+/// Fails unless this site can be trusted to erase the machine.
 fn require_erasing_site(tx: &mut Tx, machine: &Machine, site: &Node) -> Result<()> {
-    if !cluster_runs_present(tx.view()) || !site.supports(Capability::PresentRelease) {
-        let detail =
-            format!("erasing all disks needs the replicas and site {} upgraded", site.name);
-        return Err(Error::new(Code::InvalidState, detail).hint("run `palisade cluster upgrade`"));
-    }
     // A site chooses what the machine boots, so the new owner's own site could read the disks.
     if !site.tenant.is_empty() && machine.holds_others_data(tx)? {
         let detail = format!(

@@ -1,12 +1,8 @@
 //! A bundle as its author writes it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_state::View;
-use palisade_workloads::{
-    exemptions,
-    spec::{Exemption, Exemptions},
-};
+use palisade_workloads::spec::{Exemption, Exemptions};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -200,11 +196,11 @@ fn requirement(name: String) -> BundleRequirement {
 
 impl Bundle {
     /// `EXEMPT-1`: a program keeps the exemptions of the one of its name in `before`, unless its user changes.
-    pub(crate) fn admit_exemptions(&mut self, view: &View, before: Option<&Self>) {
+    pub(crate) fn admit_exemptions(&mut self, before: Option<&Self>) {
         for (name, program) in &mut self.instances {
             program.exemptions = match before.and_then(|before| before.instances.get(name)) {
                 Some(stored) if stored.user == program.user => stored.exemptions.clone(),
-                _ => exemptions::of_new(view),
+                _ => Some(BTreeSet::new()),
             };
         }
     }

@@ -186,7 +186,7 @@ fn announce(tx: &mut Tx, kind: &str, name: &str, nodes: Option<&str>) {
 fn apply(cx: &MethodContext, tx: &mut Tx, mut spec: Bundle) -> Result<BundleRecord> {
     bundle::secrets::admit(cx, tx, &spec)?;
     let before = tx.get_versioned(&BUNDLES, &spec.name)?;
-    spec.admit_exemptions(tx.view(), before.as_ref().map(|row| &row.value));
+    spec.admit_exemptions(before.as_ref().map(|row| &row.value));
     let revision = before.as_ref().map_or(0, |row| row.stamp.modified_rev);
     cx.check_if_match(revision)?;
     if before.is_some_and(|row| row.value == spec) {

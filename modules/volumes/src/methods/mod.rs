@@ -3,8 +3,8 @@
 pub(crate) mod inputs;
 
 use palisade_contract::{
-    Code, Error, Method, MethodContext, Resource, Result, Verb, access::TUNNEL,
-    release::cluster_runs_present, time::rfc3339, uploads::TransferTarget,
+    Code, Error, Method, MethodContext, Resource, Result, Verb, access::TUNNEL, time::rfc3339,
+    uploads::TransferTarget,
 };
 use palisade_instances::volumes::{Lifespan, VOLUMES, VolumeRow};
 use palisade_jobs::{JobRecord, Jobs};
@@ -350,8 +350,8 @@ fn export(cx: &MethodContext, view: &View, input: ExportVolume) -> Result<Transf
     }
 
     let node = claims::home(&cx.context, view, &volume)?;
-    let is_of_one_moment = !input.live && cluster_runs_present(view);
-    let transfer = Transfer::Export { volume: volume.id, path: input.path, is_of_one_moment };
+    let transfer =
+        Transfer::Export { volume: volume.id, path: input.path, is_of_one_moment: !input.live };
     Ok(TransferTarget::new(node.id, transfer.to_string()))
 }
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{Code, Context, Error, Result, release::cluster_runs_present};
+use palisade_contract::{Code, Context, Error, Result};
 use palisade_instances::volumes;
 use palisade_jobs::{
     Edge, JobRecord, JobRequest, JobState, Jobs, Outcome, Step, StepSpec, UnfinishedJob,
@@ -59,10 +59,6 @@ pub(super) fn start(cx: &Context, tx: &mut Tx, by: &str) -> Result<JobRecord> {
         return jobs
             .get(tx.view(), &running.id)?
             .ok_or_else(|| Error::not_found("job", &running.id));
-    }
-    if !cluster_runs_present(tx.view()) {
-        let detail = "a replica runs an earlier release, which cannot run a rebuild's job";
-        return Err(Error::new(Code::InvalidState, detail).hint("run `palisade cluster upgrade`"));
     }
 
     let mut request = JobRequest::new(TEMPLATE, "from its backups", steps(cx, tx.view())?)

@@ -9,10 +9,7 @@ use std::{
 use palisade_contract::{Code, Context, Error, NodeId, Result, rebuild::Rebuild};
 use palisade_instances::volumes::{self, Expiry, VolumeRow};
 use palisade_jobs::{JobRecord, Outcome, Step, StepSpec};
-use palisade_node_config::{
-    Capability,
-    volumes::{Backup, Work},
-};
+use palisade_node_config::volumes::{Backup, Work};
 use palisade_state::Tx;
 use palisade_workloads::volume_users::discard_volume;
 use serde::{Deserialize, Serialize};
@@ -134,10 +131,7 @@ impl Deleting<'_> {
 pub fn note_trashed(step: &Step<'_>, tx: &mut Tx, parts: &[Part]) -> Result<()> {
     let captures = parts.iter().filter_map(|part| part.node.as_ref().zip(part.capture()));
     for (node, id) in BTreeMap::from_iter(captures) {
-        let found = step.cx.ports.nodes.get()?.find(tx.view(), node.as_str())?;
-        if found.is_some_and(|node| node.supports(Capability::PresentRelease)) {
-            errand::notify(step, tx, node, id, Work::Trash { snapshots: vec![id.to_owned()] })?;
-        }
+        errand::notify(step, tx, node, id, Work::Trash { snapshots: vec![id.to_owned()] })?;
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Sends the parts of a snapshot to their stores. Each group of volumes has an ordinary backup job that reads the capture,
 //! and so keeps its own store, repositories and retention.
 
-use palisade_contract::{Code, Error, Result, release::cluster_runs_present};
+use palisade_contract::{Code, Error, Result};
 use palisade_instances::volumes::{VOLUMES, VolumeRow};
 use palisade_jobs::{JobState, Outcome, Step};
 use palisade_state::Tx;
@@ -31,7 +31,7 @@ pub fn plan_backup(
         // A new volume may not have recorded its schedule yet.
         let is_due = schedule.is_none_or(|schedule| schedule == schedule_of(&policy.spec));
         // One service's schedule must not split the backup of its app.
-        let joins = policy.is_of_setting && cluster_runs_present(tx.view());
+        let joins = policy.is_of_setting;
         if policy.spec.consistency() != BackupConsistency::Pause || (!is_due && !joins) {
             continue;
         }

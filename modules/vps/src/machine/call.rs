@@ -6,7 +6,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use palisade_contract::{Code, Error as TxError, ReconcileContext, release::cluster_runs_present};
+use palisade_contract::{Code, Error as TxError, ReconcileContext};
 use palisade_provider::{Call, Class, CreateRequest, Journal, Machine, Result, State, ssh};
 use palisade_state::Tx;
 
@@ -153,7 +153,7 @@ pub(crate) async fn call(cx: &ReconcileContext, job: &Job) -> Result<Outcome> {
     let journal =
         RowJournal { cx: cx.clone(), row: row.clone(), notes: Mutex::new(row.notes.clone()) };
     let mut call = Call::new(&row.key, job.now_ms, Arc::new(journal));
-    call.owner = cluster_runs_present(&cx.context.store.view()).then(|| row.tenant.clone());
+    call.owner = Some(row.tenant.clone());
     let secret = row.user_data_secret.as_ref();
     let user_data = secret.map(|name| open_user_data(&cx.context, &row.tenant, name)).transpose();
     let hidden = user_data.clone().unwrap_or_default();

@@ -126,9 +126,6 @@ fn apply(
 ) -> Result<ProviderPoolRecord> {
     cx.context.ports.tenant_open(tx, &spec.tenant)?;
     check_account(clients, cx, tx, &spec)?;
-    if spec.flavors.iter().any(|flavor| !flavor.resources.is_empty()) {
-        palisade_capacity::require_counted_release(tx.view())?;
-    }
     if spec.bootstrap.is_some() {
         cx.context.service::<dyn Fleet>()?.ensure_pool(&cx.context, tx, &spec)?;
     }

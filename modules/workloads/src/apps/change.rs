@@ -99,7 +99,7 @@ impl Desired {
         // The digest in `app` is chosen later, so it is no difference here.
         let before =
             current.map(|current| WorkloadSpec { app: spec.app.clone(), ..current.spec.clone() });
-        crate::plan::image_data::keep_by_default(view, spec, before.as_ref());
+        crate::plan::image_data::keep_by_default(spec, before.as_ref());
         Ok(())
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_contract::{Code, Context, Error, NodeId, Result, release::cluster_runs_present};
+use palisade_contract::{Code, Context, Error, NodeId, Result};
 use palisade_instances::{upkeep::Storage, volumes::VolumeRow};
 use palisade_inventory::NodeQuestions;
 use palisade_node_config::volumes::Pool;
@@ -33,12 +33,6 @@ fn refusal(why: &str, fix: &str) -> Error {
 pub(crate) fn admit(cx: &Context, view: &View, specs: &[&WorkloadSpec]) -> Result<()> {
     let mut by_node: BTreeMap<NodeId, BTreeMap<String, (VolumeRow, Storage)>> = BTreeMap::new();
     for spec in specs {
-        if spec.min_volume_size.is_some() && !cluster_runs_present(view) {
-            let detail = "not all replicas know minVolumeSize yet";
-            return Err(Error::new(Code::InvalidState, detail)
-                .hint("complete the upgrade with `palisade cluster upgrade`"));
-        }
-
         let wanted = spec.needed_storage();
         let was_instant = stored(view, spec)?.is_some_and(|old| old.storage() == Storage::Instant);
         if was_instant == (wanted == Storage::Instant) || wanted.failover().is_some() {

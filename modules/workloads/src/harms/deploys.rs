@@ -8,7 +8,6 @@ use palisade_contract::{
     Context, Result,
     effects::{DEPLOYS, Effect},
     harms::{self, Harm},
-    release::cluster_runs_present,
 };
 use palisade_state::{Changes, Tx};
 
@@ -20,16 +19,12 @@ pub fn record(cx: &Context, tx: &mut Tx, change: Effect) {
     if !harms::is_real_call(cx) {
         return;
     }
-    // A replica of 0.7.0 would compute another plan at the release, and find the approved one stale.
-    let kind = if cluster_runs_present(tx.view()) { DEPLOYS } else { "" };
-    change.counting_as(kind).record(tx);
+    change.counting_as(DEPLOYS).record(tx);
 }
 
 /// As [`record`], for the removal of a member of an app. `up` without that member would do the same.
 pub fn record_removal(cx: &Context, tx: &mut Tx, app: &str) {
-    if cluster_runs_present(tx.view()) {
-        record(cx, tx, Effect::new("update", format!("app/{app}")));
-    }
+    record(cx, tx, Effect::new("update", format!("app/{app}")));
 }
 
 pub(super) fn of_specs(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {

@@ -21,7 +21,7 @@ pub(crate) fn avoid_harm(
     routing::keep_protections(cx, tx, slice::from_ref(now), slice::from_mut(earlier), None)?;
     // Without such data, the instances that still run the earlier spec are left alone.
     if rows.iter().any(|row| row.keeps_image_data(now)) {
-        image_data::keep_by_default(tx.view(), earlier, Some(now));
+        image_data::keep_by_default(earlier, Some(now));
     }
 
     if let (Some(restored), Some(newest)) = (&mut earlier.backup, &now.backup) {

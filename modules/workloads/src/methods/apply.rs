@@ -108,7 +108,7 @@ pub(crate) fn apply_as(
     let mut problems = Problems::default();
     cx.context.ports.capacity.get()?.check(&spec.resources, "/resources", &mut problems);
     let stored = by_name(tx, &spec.tenant, &spec.name)?.map(|row| row.value.spec);
-    crate::plan::image_data::keep_by_default(tx.view(), &mut spec, stored.as_ref());
+    crate::plan::image_data::keep_by_default(&mut spec, stored.as_ref());
     secrets::require(&cx.context, tx, &spec, stored.as_ref().as_slice(), &mut problems)?;
     tenancy::check_user(&cx.context, tx.view(), &spec, &mut problems)?;
     tenancy::check_container(&cx.context, tx.view(), &spec, &mut problems)?;

@@ -215,7 +215,7 @@ fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployWorkload) -> Result<JobR
     crate::tenant_limits::add_defaults(tx.view(), &mut spec)?;
     spec.mount_written_files(tx.view())?;
     crate::backup_setting::inherit(tx.view(), &mut spec)?;
-    crate::plan::image_data::keep_by_default(tx.view(), &mut spec, stored.as_ref());
+    crate::plan::image_data::keep_by_default(&mut spec, stored.as_ref());
 
     // What the commit would refuse is refused now.
     let mut trial = Tx::new(tx.view().clone());

@@ -217,7 +217,7 @@ pub(super) fn rollback(cx: &MethodContext, tx: &mut Tx, input: Rollback) -> Resu
     };
     spec.keep_autoscaled_count(Some(now));
     crate::tenant_limits::add_defaults(tx.view(), &mut spec)?;
-    crate::plan::image_data::keep_by_default(tx.view(), &mut spec, Some(now));
+    crate::plan::image_data::keep_by_default(&mut spec, Some(now));
 
     let mut problems = Problems::default();
     secrets::require(&cx.context, tx, &spec, &[now], &mut problems)?;

@@ -14,7 +14,7 @@ pub enum WarningCode {
     PluginNotAsked,
     /// The new instances do not mount a volume that the old ones have.
     UnmountsVolume,
-    /// A removed instance leaves data behind in its image's `VOLUME`. Only 0.7.0 sends it; it is now a harm.
+    /// A removed instance leaves data behind in its image's `VOLUME`. No response has it; that is a harm.
     LeavesImageData,
     /// Anything else. A later release may give such a warning a code of its own.
     #[serde(other)]

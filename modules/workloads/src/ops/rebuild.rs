@@ -12,7 +12,6 @@ use palisade_jobs::{
     process::{Phase, Process, Site},
 };
 use palisade_node_config::{
-    Capability,
     failover::ImageCheck,
     task::Mount,
     uploads::{UploadId, staged_mount},
@@ -107,11 +106,9 @@ pub(super) fn prepare(
         if allows(&spec, &node) {
             ask_for_consent(&mut run.1, &successor);
         }
-        if node.supports(Capability::PresentRelease) {
-            let running = versions::get(tx.view(), &row.workload, row.version)?;
-            let running = running.as_ref().map(|version| &version.spec);
-            run.1.mounts.extend(seeds_to_stage(row, running, &spec)?);
-        }
+        let running = versions::get(tx.view(), &row.workload, row.version)?;
+        let running = running.as_ref().map(|version| &version.spec);
+        run.1.mounts.extend(seeds_to_stage(row, running, &spec)?);
         // `failover` is not part of the template, so an earlier version may differ in it.
         let latest = if number == 0 { &spec } else { &workload.spec };
         if latest.failover_limits().is_some() && spec.task.container.keeps_image_volumes() {

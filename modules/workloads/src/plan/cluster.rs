@@ -30,9 +30,6 @@ pub(crate) trait Cluster {
     /// An id for a new instance.
     fn new_id(&self) -> InstanceId;
 
-    /// Whether every replica runs the present release.
-    fn runs_present(&self) -> bool;
-
     /// A node by id or name.
     fn node(&self, id_or_name: &str) -> Result<Option<Rc<Node>>>;
 

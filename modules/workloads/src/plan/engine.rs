@@ -36,7 +36,6 @@ pub(crate) fn fate(
         _ if workload.spec.is_per_node() => Fate::Stays("it has mode perNode"),
         _ if has_data => Fate::Stays("it has data in a volume or on that node"),
         u64::MAX => Fate::Stays("disconnect.replaceAfter is never"),
-        _ if !cluster.runs_present() => Fate::Stays("the cluster's upgrade is not complete"),
         after_ms => Fate::LostAt(since_ms.saturating_add(after_ms.max(ENGINE_GRACE_MS))),
     }))
 }

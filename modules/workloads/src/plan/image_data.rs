@@ -7,12 +7,10 @@ use std::path::Path;
 use palisade_contract::{
     Code, Error, InstanceId, Result,
     node::{InstancePhase, Node},
-    release::cluster_runs_present,
 };
 use palisade_instances::volumes::{self, pin_to};
 use palisade_inventory::NodeQuestions;
 use palisade_node_config::{volume_names::image_path, wire};
-use palisade_state::View;
 
 use super::{
     Cluster, ReconcilePlan,
@@ -34,11 +32,11 @@ pub(crate) const PLACE: &str = "its image's VOLUME";
 pub(crate) const OPT_OUT: &str = "set task.container.keepImageVolumes to false";
 
 /// Turns `keepImageVolumes` on in a spec that leaves it out. `before` is the stored spec that this one succeeds.
-pub(crate) fn keep_by_default(view: &View, spec: &mut WorkloadSpec, before: Option<&WorkloadSpec>) {
+pub(crate) fn keep_by_default(spec: &mut WorkloadSpec, before: Option<&WorkloadSpec>) {
     let is_unset = |spec: &WorkloadSpec| spec.task.container.keep_image_volumes.is_none();
     // A driver of another maker may run images, and not take the setting.
     let is_container = wire::driver(&spec.driver) == DOCKER;
-    if !is_container || !is_unset(spec) || !cluster_runs_present(view) {
+    if !is_container || !is_unset(spec) {
         return;
     }
 

@@ -250,7 +250,7 @@ fn wait_for_remote_writer(
 ) -> Result<Option<Outcome>> {
     let Some(Node { name, .. }) = lost.awaited else { return Ok(None) };
     let own = plan.cluster.spec_of(lost.row, &plan.workload)?;
-    let applies = plan.workload.spec.awaits_remote_writer(&own) && plan.cluster.runs_present();
+    let applies = plan.workload.spec.awaits_remote_writer(&own);
     let reason = format!(
         "waits for node {name}, where it may still write to a remote volume; once that machine is off, `palisade node \
          rm {name} --force` starts it elsewhere"

@@ -41,7 +41,6 @@ impl ReconcilePlan<'_> {
             && old.can_be_controlled()
             && old.moving.is_none()
             && !old.has_finished()
-            && self.cluster.runs_present()
             && !planted::named("place-released");
         let held = match &old.place {
             None if old.seen.code == WAITS => self.cluster.place(&self.rows, &old.id)?,
@@ -224,8 +223,8 @@ impl ReconcilePlan<'_> {
         Ok(())
     }
 
-    /// See [`lacks_room`]. Without kept places, a successor that waits could not be told from such an instance.
+    /// See [`lacks_room`].
     pub(super) fn lacks_room(&self, row: &InstanceRow) -> bool {
-        lacks_room(&self.workload, &self.places, row) && self.cluster.runs_present()
+        lacks_room(&self.workload, &self.places, row)
     }
 }

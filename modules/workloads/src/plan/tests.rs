@@ -48,7 +48,6 @@ impl Cluster for Fake {
         Ok(self.nodes.iter().find(|one| one.name == key || one.id.as_str() == key).cloned().map(Rc::new))
     }
     fn nodes(&self) -> Result<Arc<Vec<Node>>> { Ok(Arc::new(self.nodes.clone())) }
-    fn runs_present(&self) -> bool { true }
     fn is_stuck(&self, _: &Node) -> Result<bool> { Ok(false) }
     fn is_in_outage(&self, _: &Node) -> Result<bool> { Ok(false) }
     fn is_sent(&self, _: &InstanceRow) -> Result<bool> { Ok(self.unsent.is_none()) }

@@ -388,7 +388,7 @@ fn announce(cluster: &Snapshot, tx: &mut Tx, plan: &ReconcilePlan, stored: &Rows
     let id = plan.workload.id.key();
     let is_offline = plan.workload.spec.wanted == Wanted::Offline;
     let before = ANNOUNCED.get(&cluster.view, &id)?.map(|row| row.value);
-    let placed_version = cluster.runs_present().then(|| placed_version(plan, stored, before));
+    let placed_version = Some(placed_version(plan, stored, before));
     let now = Announced { phase: status.phase, is_offline, placed_version };
     if before != Some(now) {
         tx.put(&ANNOUNCED, &id, &now)?;

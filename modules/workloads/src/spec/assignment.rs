@@ -60,7 +60,6 @@ impl WorkloadSpec {
         needs.extend(
             self.companion_specs().flat_map(|companion| companion.shared_options().needs()),
         );
-        needs.extend((!self.counted().is_empty()).then_some(Capability::PresentRelease));
         needs.extend(self.needs_root().then_some(Capability::RootProcesses));
         needs
     }

@@ -49,7 +49,7 @@ impl From<Phase> for WorkloadCondition {
 }
 
 impl WorkloadStatus {
-    /// Its condition, or its phase if a replica of the last release has sent it.
+    /// Its condition, or its phase if the status has none.
     #[must_use]
     pub fn condition(&self) -> WorkloadCondition {
         self.condition.unwrap_or_else(|| self.phase.into())

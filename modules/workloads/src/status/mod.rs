@@ -39,7 +39,7 @@ use crate::{
 pub struct WorkloadStatus {
     /// The overall phase.
     pub phase: Phase,
-    /// What to show: the phase, or `crashLoop` while an instance keeps crashing. A 0.7.0 replica omits it.
+    /// What to show: the phase, or `crashLoop` while an instance keeps crashing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<WorkloadCondition>,
     /// Desired number of instances.

@@ -114,7 +114,7 @@ pub struct InstanceRecord {
 pub struct InstanceCondition {
     /// The current phase.
     pub phase: InstancePhase,
-    /// What to show: the phase, or `crashLoop` while it keeps crashing. A 0.7.0 replica omits it.
+    /// What to show: the phase, or `crashLoop` while it keeps crashing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<InstancePhase>,
     /// Number of restarts.
@@ -141,7 +141,7 @@ pub struct InstanceCondition {
 }
 
 impl InstanceCondition {
-    /// Its condition, or its phase if a replica of the last release has sent it.
+    /// Its condition, or its phase if the status has none.
     #[must_use]
     pub fn condition(&self) -> InstancePhase {
         self.condition.unwrap_or(self.phase)

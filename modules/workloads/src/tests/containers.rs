@@ -151,9 +151,6 @@ fn the_one_writer_of_a_remote_volume_waits_until_its_lost_node_is_removed() {
     let world = sharing(with_share());
     assert_eq!(replacements(&world, NodePhase::Lost), 0);
     assert_eq!(replacements(&world, NodePhase::Retired), 1);
-
-    let world = sharing(with_share());
-    world.bench.before_upgrade(|| assert_eq!(replacements(&world, NodePhase::Lost), 1));
 }
 
 #[test]

@@ -1,6 +1,5 @@
 //! Workloads with counted resources.
 
-use palisade_node_config::Capability;
 use serde_json::{Value, json};
 
 use super::{World, web, with};
@@ -10,10 +9,6 @@ const NODES: [&str; 2] = ["a", "b"];
 /// Only `b` has GPUs.
 fn world(gpus: &Value) -> World {
     let world = World::new(&NODES);
-    for name in NODES {
-        let release = Capability::PresentRelease.name().to_owned();
-        world.change_node(name, |node| node.facts.drivers.push(release));
-    }
     offer(&world, gpus);
     world
 }
@@ -76,11 +71,8 @@ fn a_higher_priority_takes_the_gpu() {
 }
 
 #[test]
-fn a_misspelt_name_is_refused_and_so_is_any_during_an_upgrade() {
+fn a_misspelt_name_is_refused() {
     let world = world(&json!([0]));
     let refusal = world.refusal(&with(web(1), &json!({"resources": {"gpus": 1}})));
     assert!(refusal.contains("/resources/gpus") && refusal.contains("did you mean"), "{refusal}");
-    world.bench.before_upgrade(|| {
-        assert!(world.refusal(&training("v1", 1)).contains("cluster upgrade"));
-    });
 }

@@ -16,7 +16,8 @@ fn users(world: &World) -> Vec<String> {
 
 fn upgraded() -> World {
     let world = World::new(&["a"]);
-    world.bench.before_upgrade(|| drop(world.apply(running("one", ""))));
+    world.apply(running("one", ""));
+    world.remove_from_specs("exemptions");
     assert_eq!(users(&world), [""]);
     world
 }

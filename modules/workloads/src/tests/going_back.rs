@@ -165,21 +165,11 @@ fn after(specs: &[Value]) -> Value {
 }
 
 #[test]
-fn a_backup_gets_the_new_defaults_with_its_first_deploy_after_the_upgrade() {
+fn a_deploy_writes_the_defaults_of_a_backup_into_its_spec() {
     let cluster = with_store();
-    let backup = || cluster.act("get")["spec"]["backup"].clone();
-    let apply = || {
-        cluster.apply(keeping("v1", &["data"], Some(1)));
-    };
-
-    cluster.world.bench.before_upgrade(apply);
-    cluster.pass(10);
-    let keep = json!({"last": 1, "hourly": 0, "daily": 0, "weekly": 0, "monthly": 0});
-    assert_eq!(backup(), json!({"consistency": "stop", "keep": keep}));
-
-    apply();
+    cluster.apply(keeping("v1", &["data"], Some(1)));
     let keep = json!({"last": 1, "hourly": 0, "daily": 7, "weekly": 4, "monthly": 0});
-    assert_eq!(backup(), json!({"consistency": "pause", "keep": keep}));
+    assert_eq!(cluster.act("get")["spec"]["backup"], json!({"consistency": "pause", "keep": keep}));
 }
 
 #[test]

@@ -168,11 +168,12 @@ fn a_removal_or_a_host_path_over_the_data_needs_consent() {
 }
 
 #[test]
-fn a_spec_of_the_last_release_keeps_the_data_from_its_first_update_on() {
+fn a_spec_of_0_7_0_keeps_the_data_from_its_first_update_on() {
     let world = running(with(site(1), &json!({"name": "other", "count": 0})));
     let keeps = || world.workload("site")["spec"]["task"]["container"]["keepImageVolumes"].take();
     let on_b = |port| with(site(port), &json!({"placement": {"includes": ["b"]}}));
-    world.bench.before_upgrade(|| drop(world.apply(on_b(1))));
+    world.apply(on_b(1));
+    world.remove_from_specs("keepImageVolumes");
     settle(&world);
     let before = data(&world);
 

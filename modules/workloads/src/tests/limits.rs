@@ -36,7 +36,8 @@ fn limits_bind_unless_an_earlier_release_accepted_them() {
         instance.labels.contains_key(palisade_node_config::instance::BINDING_LIMITS_LABEL)
     };
     let world = World::new(&["a"]);
-    world.bench.before_upgrade(|| drop(world.apply(limited("one", "64MiB"))));
+    world.apply(limited("one", "64MiB"));
+    world.remove_from_specs("exemptions");
     assert!(!is_binding(&world, "one"));
 
     world.apply(limited("two", "64MiB"));

@@ -122,6 +122,12 @@ impl World {
         self.call("workloads.apply", input).unwrap()
     }
 
+    /// Stores all specs as a release did that lacks this field.
+    fn remove_from_specs(&self, field: &str) {
+        self.bench.remove_field(crate::records::WORKLOADS.name(), field);
+        self.bench.remove_field(crate::records::VERSIONS.name(), field);
+    }
+
     /// Calls a method with `--allow strand-data`.
     fn stranding(&self, method: &str, input: Value) -> Value {
         let call = self.bench.request(method, input);

@@ -211,15 +211,6 @@ fn a_place_outlasts_a_stop_and_a_second_update() {
 }
 
 #[test]
-fn nothing_is_kept_while_a_replica_would_not_release_it() {
-    let cluster = full(service("web", "v1", 1.0, &stop_first()));
-    cluster.world.bench.before_upgrade(|| {
-        stop_for_update(&cluster.world, service("web", "v2", 1.0, &stop_first()));
-        assert_nothing_is_kept(&cluster.world);
-    });
-}
-
-#[test]
 fn the_replacement_of_a_lost_instance_is_marked_and_a_further_instance_is_not() {
     let world = World::new(&["a", "b"]);
     let marks = || {

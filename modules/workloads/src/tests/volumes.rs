@@ -322,16 +322,12 @@ fn an_instance_that_keeps_away_from_its_peers_is_replaced_on_its_own_node() {
 }
 
 #[test]
-fn a_renamed_volume_is_a_warning_only_until_the_upgrade_is_complete() {
+fn a_renamed_volume_is_refused() {
     let world = world();
     world.apply(db(1, "v1"));
     world.settle(&BOTH);
     let mut renamed = with(db(1, "v1"), &json!({"workload": "db"}));
     renamed["task"]["mounts"][0]["volume"] = json!("other");
 
-    world.bench.before_upgrade(|| {
-        let planned = world.call_as("workloads.apply", renamed.clone(), true, None).unwrap();
-        assert_eq!(planned["harms"][0]["allowed"], false);
-    });
     assert!(world.refusal(&renamed).contains("its data is in db-1.data"));
 }

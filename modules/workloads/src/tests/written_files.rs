@@ -1,6 +1,6 @@
 //! A file ties no instance to a node until it is written, and is a shared volume from then on (`FILE-1`).
 
-use palisade_contract::node::{Capability, NodePhase};
+use palisade_contract::node::NodePhase;
 use palisade_instances::{
     disks::{DISKS, DiskRow},
     volumes::{VOLUMES, VolumeRow},
@@ -18,7 +18,6 @@ fn world() -> World {
     for node in BOTH {
         world.bench.change_node(node, &[palisade_capacity::NODES_KIND], |node| {
             node.facts.drivers.extend(drivers.clone());
-            node.facts.drivers.push(Capability::PresentRelease.name().to_owned());
         });
     }
     world

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{Result, release::cluster_runs_present, risks::abridged};
+use palisade_contract::{Result, risks::abridged};
 use palisade_instances::volumes::{self, VolumeRow};
 use palisade_node_config::volume_names::is_workspace;
 use palisade_state::View;
@@ -67,14 +67,13 @@ fn as_written(view: &View, volume: &VolumeRow) -> Result<Option<Policy>> {
         None => return Ok(None),
     };
 
-    let is_present = cluster_runs_present(view);
     if policy.spec.schedule.is_none() {
         policy.spec.schedule = Some(setting.schedule);
-        policy.spec.time_zone = policy.spec.time_zone.filter(|_| is_present).or(setting.time_zone);
+        policy.spec.time_zone = policy.spec.time_zone.or(setting.time_zone);
     }
     // A schedule that has begun without naming a store stays with the one that has its backups.
     let has_begun = !volume.upkeep.schedule.is_empty() && volume.upkeep.store.is_none();
-    policy.inherits_store |= is_present && policy.spec.store.is_none() && !has_begun;
+    policy.inherits_store |= policy.spec.store.is_none() && !has_begun;
     if policy.inherits_store {
         policy.spec.store = Some(setting.store);
     }

@@ -3,8 +3,7 @@
 use std::cmp::Reverse;
 
 use palisade_contract::{
-    Code, Context, Error, MethodContext, NodeId, Resource, Result, release::cluster_runs_present,
-    time::rfc3339,
+    Code, Context, Error, MethodContext, NodeId, Resource, Result, time::rfc3339,
 };
 use palisade_instances::{
     disks::{BY_ID, DISKS, DiskRow},
@@ -24,10 +23,6 @@ pub(crate) const PURGE: &str = "compute:cluster:purge-data";
 /// # Errors
 /// `ACCESS_DENIED` unless the caller is a cluster admin.
 pub fn authorize_purge(cx: &MethodContext, view: &View) -> Result<()> {
-    // A call that 0.7.0 accepts works until the upgrade is complete.
-    if !cluster_runs_present(view) {
-        return Ok(());
-    }
     let access = cx.context.ports.access.get()?;
     match access.authorize(view, &cx.principal, PURGE, &Resource::cluster("volume", "")) {
         Err(denied) if denied.code == Code::AccessDenied => Err(denied

@@ -1,6 +1,6 @@
 //! Who reaches whom: a client's probes and the replicas' own, in one table, and the findings that follow from it.
 //!
-//! A finding needs evidence. A replica that reports no links, as one of 0.7.0, adds none.
+//! A finding needs evidence. A replica that reports no links adds none.
 
 mod wording;
 

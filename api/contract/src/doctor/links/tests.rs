@@ -197,7 +197,7 @@ fn missing_and_unknown_results_are_no_evidence() {
     table.row(3).links.clear();
     assert_eq!(table.faults(), []);
 
-    // Replicas of 0.7.0 cannot say whether the one that the client misses runs.
+    // Replicas without links cannot say whether the one that the client misses runs.
     table.hide(2, Reach::Dropped, false);
     table.hide(3, Reach::Dropped, false);
     assert_eq!(table.faults(), [Fault::Down(2), Fault::Down(3)]);

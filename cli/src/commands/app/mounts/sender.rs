@@ -29,9 +29,7 @@ impl<'a> Mounts<'a> {
         if self.all.is_empty() && self.changed_copies.is_empty() {
             return Ok(());
         }
-        let Some(scope) = self.target.defaults(self.client).await?.checkout_scope else {
-            return self.check_all(states);
-        };
+        let scope = self.target.defaults(self.client).await?.checkout_scope.unwrap_or_default();
 
         self.check_sender(states, &choice)?;
         let mut history = History::open(&self.directory, &scope, &self.target.name, choice);

@@ -115,18 +115,12 @@ impl<'a> Remote<'a> {
         similar: Survey,
         unless: Option<String>,
     ) -> Outcome<Option<Survey>> {
-        let mount = self.mount.clone();
-        let request = Request::SurveyChanges { mount: mount.clone(), unless: unless.clone() };
-        let wanted = paths.clone();
+        let request = Request::SurveyChanges { mount: self.mount.clone(), unless };
         let work = move |link: &mut Link| {
-            link.send_changes(&wanted)?;
+            link.send_changes(&paths)?;
             link.receive_changes::<Option<Columns>>(&Columns::from(similar))
         };
-        match self.request(request, work).await {
-            Ok(columns) => Ok(columns.map(Survey::from)),
-            // An agent of 0.7.0 sends only a whole survey.
-            Err(_) => self.ask(Request::Survey { mount, paths, unless }).await,
-        }
+        Ok(self.request(request, work).await?.map(Survey::from))
     }
 
     /// `None` if nothing has changed since an earlier survey.
@@ -134,7 +128,7 @@ impl<'a> Remote<'a> {
         self.survey(Vec::new(), earlier.clone(), Some(earlier.version())).await
     }
 
-    /// Whether a read-only copy of a directory is known to be as it was deployed. An agent of 0.7.0 cannot tell.
+    /// Whether a read-only copy of a directory is known to be as it was deployed.
     pub(crate) async fn is_intact(&self) -> bool {
         self.ask(Request::IsIntact { mount: self.mount.clone() }).await.unwrap_or(false)
     }

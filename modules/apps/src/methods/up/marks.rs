@@ -1,6 +1,6 @@
 //! Adds to a plan what no difference between specs shows: replaced secrets, starts and one-off steps.
 
-use palisade_contract::{MethodContext, Result, release::cluster_runs_present};
+use palisade_contract::{MethodContext, Result};
 use palisade_state::{Tx, View};
 use palisade_workloads::apps;
 
@@ -20,7 +20,7 @@ pub(crate) fn mark_replaced_secrets(
     row: &AppRow,
     request: &mut Request,
 ) -> Result<()> {
-    if request.cause != Cause::Up || !cluster_runs_present(tx.view()) {
+    if request.cause != Cause::Up {
         return Ok(());
     }
     for member in row.members.iter().filter(|member| member.kind == Kind::Workload) {
