@@ -124,7 +124,7 @@ fn offered(config: &Config, drivers: &[SharedDriver]) -> Vec<String> {
     }
     names.extend(BASELINE.iter().copied().map(str::to_owned));
 
-    let mut all = BTreeSet::from([Capability::Runners]);
+    let mut all = BTreeSet::from([Capability::Runners, Capability::Release0_9]);
     all.extend(features::capabilities(config, drivers));
     all.extend(docker::allowed_capabilities(config));
     // An agent whose settings are invalid has not started.

@@ -119,6 +119,7 @@ const OFFERED: &[&str] = &[
     "kvm-requests.v1",
     "release.0.8",
     "runners.v1",
+    "release.0.9",
 ];
 
 #[tokio::test(flavor = "multi_thread")]

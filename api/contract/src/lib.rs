@@ -52,6 +52,7 @@ pub mod pki;
 pub mod ports;
 pub mod rebuild;
 pub mod registry;
+pub mod release;
 pub mod released_text;
 pub mod removal;
 pub mod replica_settings;

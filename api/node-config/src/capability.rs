@@ -40,6 +40,8 @@ pub enum Capability {
     RootProcesses,
     /// Its `process` driver runs the copies of a task in a runner.
     Runners,
+    /// It runs release 0.9.0 or a later one. Each field of a task, section or command that this release adds needs it.
+    Release0_9,
 }
 
 impl Capability {
@@ -62,6 +64,7 @@ impl Capability {
             Self::Subpaths => "subpaths.v1",
             Self::RootProcesses => "root-processes.v1",
             Self::Runners => "runners.v1",
+            Self::Release0_9 => "release.0.9",
         }
     }
 }

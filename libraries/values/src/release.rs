@@ -8,6 +8,28 @@ pub const PRESENT: &str = env!("CARGO_PKG_VERSION");
 /// The oldest release whose replicas, agents and CLI work with this one.
 pub const OLDEST: &str = "0.8.0";
 
+/// A release that a new feature waits for during an upgrade. There is one for each release after [`OLDEST`].
+///
+/// A gate names its release. One that asked for [`PRESENT`] would close again in each later upgrade.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Gate {
+    /// Release 0.9.0.
+    V0_9,
+}
+
+impl Gate {
+    /// Every gate.
+    pub const ALL: &[Self] = &[Self::V0_9];
+
+    /// The first release that passes it.
+    #[must_use]
+    pub const fn version(self) -> &'static str {
+        match self {
+            Self::V0_9 => "0.9.0",
+        }
+    }
+}
+
 /// Whether `version` is an earlier release than `other`. Builds of one release, such as `1.2.0+git`, are equal.
 ///
 /// Every release reports a semantic version, so any other text is neither older nor newer.
@@ -86,6 +108,17 @@ mod tests {
         assert!(is_older("0.10.0-rc.1", "0.10.0"));
         assert!(!is_older("1.2.0", "1.2.0+git-ab"));
         assert!(!is_older("1.2.0+git-ab", "1.2.0"));
+    }
+
+    #[test]
+    fn no_gate_has_expired() {
+        for gate in Gate::ALL {
+            assert!(
+                is_older(OLDEST, gate.version()),
+                "every cluster passes `Gate::{gate:?}`: delete it and its `Capability`, keep the open branch at each \
+                 use, and move the capability's name to the agent's `BASELINE`"
+            );
+        }
     }
 
     #[test]

@@ -107,6 +107,9 @@ fn lack_of(missing: &str) -> String {
         () if is(Capability::Failover) => {
             "cannot take part in failover: its agent needs root and btrfs".to_owned()
         }
+        () if is(Capability::Release0_9) => {
+            "its agent must run 0.9.0 or later; run `palisade cluster upgrade`".to_owned()
+        }
         () if is(Capability::PrivatePorts) => {
             "cannot keep a port private: its agent needs root and nft".to_owned()
         }

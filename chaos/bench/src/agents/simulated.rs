@@ -18,7 +18,7 @@ use palisade_agent::{
 };
 use palisade_chaos_common::clock::{self, Clock};
 use palisade_chaos_rig::http::{self, BASE, Http, Request};
-use palisade_node_config::wire::Level;
+use palisade_node_config::{Capability, wire::Level};
 use palisade_proto::agent::{
     CommandOutcome, CommandUpdate, Heartbeat, Hello, InstancePhase, InstanceSpec, InstanceStatus,
     Inventory, JoinRequest, NodeSpec, Status, Up, Wanted, down, gateway_client::GatewayClient, up,
@@ -186,7 +186,8 @@ fn raise_open_files(needed: usize) -> Result<()> {
 fn inventory(name: &str) -> Inventory {
     let number: usize = name.trim_start_matches("sim-").parse().unwrap_or(0);
     let drivers = Level::ALL.iter().map(|level| level.name("process"));
-    let capabilities = palisade_agent::BASELINE.iter().copied();
+    let capabilities =
+        palisade_agent::BASELINE.iter().copied().chain([Capability::Release0_9.name()]);
     Inventory {
         labels: [("rack".to_owned(), (number / RACK_NODES).to_string())].into_iter().collect(),
         hostname: name.to_owned(),

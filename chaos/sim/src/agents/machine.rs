@@ -324,7 +324,12 @@ impl Machine {
 
     pub(crate) fn inventory(&self) -> Inventory {
         let variants = |driver| Level::ALL.map(|level| level.name(driver));
-        let own = [Capability::Network, Capability::PrivatePorts, Capability::Failover];
+        let own = [
+            Capability::Network,
+            Capability::PrivatePorts,
+            Capability::Failover,
+            Capability::Release0_9,
+        ];
         // On the other machines, each copy of a task is an instance.
         let own =
             own.into_iter().chain((!self.number.is_multiple_of(3)).then_some(Capability::Runners));
