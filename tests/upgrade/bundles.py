@@ -14,7 +14,7 @@ class Bundles:
         for name in ("steady", "changing"):
             script = f'echo "$$ $WORD $PASSWORD" >> {cluster.home}/{name}.starts; exec sleep 3600'
             env = {"WORD": "${setting.word}", "PASSWORD": "${secret:password}"}
-            process = {"command": ["sh", "-c", script], "env": env, "user": "root", "workingDir": "/"}
+            process = {"command": ["sh", "-c", script], "env": env, "user": "65530", "workingDir": "/"}
             bundle = {"name": name, "settings": {"word": "first"}, "instances": {"main": process}}
             (cluster.home / "bundle.json").write_text(json.dumps(bundle))
             cluster.cli("old", "bundle", "apply", "-f", "bundle.json")

@@ -11,7 +11,7 @@ import tempfile
 import time
 import tomllib
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -59,7 +59,7 @@ def until(what: str, poll: Callable[[], T | None], seconds: float = 120) -> T:
 
 
 class Cluster:
-    def __init__(self, home: Path, old: Path, new: Path, host: str = "127.0.0.1") -> None:
+    def __init__(self, home: Path, old: Path, new: Path, host: str = "127.0.0.1", init_flags: Sequence[str] = ()) -> None:
         self.home = home
         self.host = host
         # For each node that has its own namespaces, the command that enters them.
@@ -77,12 +77,12 @@ class Cluster:
         shutil.copy(old, home / "bin/old")
         shutil.copy(new, home / "bin/new")
         # The instances of an isolated tenant run as its own user, and also append to `starts`.
-        # Processes that the new release has admitted run as the user 65530, and create files here.
+        # Other processes run as the user 65530, and create files here.
         shutil.chown(home, group=65530)
         home.chmod(0o771)
         (home / "starts").touch()
         (home / "starts").chmod(0o666)
-        self.cli("old", "init", "--dir", ".init", "--replica", f"1={self.address(1)}")
+        self.cli("old", "init", "--dir", ".init", "--replica", f"1={self.address(1)}", *init_flags)
         (home / ".init/replica-1").rename(home / "replica-1")
         context = tomllib.loads((home / "contexts.toml").read_text())["context"][0]
         self.token: str = context["token"]

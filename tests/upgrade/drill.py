@@ -97,6 +97,7 @@ class Drill:
         self.before = records.read(cluster)
         # After the records are read, so that they do not include a task that is about to end.
         self.lifecycle.start_schedule()
+        self.lifecycle.start_sweep()
         self.starts = self.started()
         statuses = [one["status"] for one in self.before["/instances"].values()]
         self.pids = [status["pid"] for status in statuses if status["phase"] == "healthy"]
@@ -179,7 +180,7 @@ class Drill:
         self.unchanged()
         self.lifecycle.finish()
         self.bundles.remove()
-        say("the stopped instance, the volumes, the tasks and the schedule work with the new release")
+        say("the stopped instance, the volumes, the tasks, the sweep and the schedule work with the new release")
         Receiver.opened.set()
         cluster.call("POST", "/subscriptions/hook/resume", {})
         check(Receiver.received.wait(120), "the event that was queued before the upgrade was not delivered")
@@ -338,7 +339,8 @@ def logged_errors(home: Path) -> list[str]:
 def run(home: Path, old: Path, new: Path) -> None:
     receiver = http.server.ThreadingHTTPServer(("127.0.0.1", records.RECEIVER_PORT), Receiver)
     threading.Thread(target=receiver.serve_forever, daemon=True).start()
-    cluster = Cluster(home, old, new)
+    # The agents share a machine, so they cannot have the cluster network.
+    cluster = Cluster(home, old, new, init_flags=["--no-network"])
     records.form(cluster)
     say(f"the old release has rows in {len(records.fill(cluster))} tables")
     for table, reason in records.UNREACHABLE.items():

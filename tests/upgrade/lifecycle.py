@@ -1,5 +1,6 @@
-"""Carries stopped instances, volumes, batch tasks and a schedule across the upgrade."""
+"""Carries stopped instances, volumes, batch tasks, a sweep and a schedule across the upgrade."""
 
+from collections import Counter
 from datetime import datetime
 from itertools import pairwise
 from typing import Any
@@ -8,8 +9,10 @@ import records
 from cluster import NODES, REPLICAS, Cluster, check, until
 
 SCHEDULE_SECONDS = 10
+# Each takes a second, until the upgrade is complete.
+SWEEP_COPIES = 2000
 RESOURCES = {"cpumem": {"cpu-request": 0.01, "memory-request": "16MiB"}}
-# The first node is for the schedule, and the third is cordoned.
+# The first node is for the schedule and the sweep, and the third is cordoned.
 PLACEMENT = {"includes": [NODES[1]]}
 
 
@@ -65,8 +68,15 @@ class Lifecycle:
         tick = step("tick", f"echo $PALISADE_SCHEDULED_AT >> {self.cluster.home}/ticks", placement={"includes": [NODES[0]]})
         self.cluster.call("PUT", "/schedules/tick", {"schedule": schedule, "steps": [tick]})
 
+    def start_sweep(self) -> None:
+        home = self.cluster.home
+        script = f"[ -e {home}/finish ] || sleep 1; echo $PALISADE_TASK_INDEX >> {home}/copies"
+        copy = step("copy", script, count=SWEEP_COPIES, slot="runners", placement={"includes": [NODES[0]]})
+        self.sweep = self.cluster.call("POST", "/jobs", {"name": "sweep", "slots": {"runners": 1}, "steps": [copy]})["id"]
+
     def verify(self, probe: int) -> None:
-        """Checks that a new task runs once, and that nothing from before the upgrade has started or ended."""
+        """Checks that a new task runs once, that the sweep advances, and that nothing else has started or ended."""
+        self.verify_sweep()
         name = f"task-{probe}"
         job = self.submit(name, step("once", f"echo ran >> {self.cluster.home}/{name}"), replica=REPLICAS[probe % 3])
         self.until_ended(job, "done")
@@ -80,9 +90,18 @@ class Lifecycle:
         for name in ("store", "paused", "detached"):
             check(self.lines(f"{name}.history") == ["1"], f"{name} started again")
 
+    def verify_sweep(self) -> None:
+        def sweep() -> Any:
+            return self.cluster.call("GET", f"/jobs/{self.sweep}")["sweeps"][0]
+
+        done = sweep()["copies"]["done"]
+        until("the sweep to advance", lambda: sweep()["copies"]["done"] > done)
+        check(not sweep()["failedIndexes"], f"copies of the sweep failed: {sweep()}")
+
     def finish(self) -> None:
         """Continues with the new release what the old one began."""
         self.finish_jobs()
+        self.finish_sweep()
         self.finish_schedule()
         self.apply("store", "2")
         self.until_history("store", ["1", "2"])
@@ -91,17 +110,11 @@ class Lifecycle:
         self.until_history("store", ["1", "2", "3"])
         self.cluster.cli("new", "instance", "start", "paused-1")
         self.until_history("paused", ["1", "1"])
-        self.check_user("store", "0")
-        self.check_user("paused", "0")
-        # It is a new workload, so it is not root. It still gets the files that root wrote to its volume.
-        (self.cluster.home / "detached.history").unlink()
         self.apply("detached", "2")
         self.until_history("detached", ["1", "2"])
-        self.check_user("detached", "65530")
-
-    def check_user(self, name: str, uid: str) -> None:
-        found = self.cluster.cli("new", "exec", name, "--", "id", "-u").strip()
-        check(found == uid, f"{name} runs as the user {found}, and not as {uid}")
+        for name in ("store", "paused", "detached"):
+            user = self.cluster.cli("new", "exec", name, "--", "id", "-u").strip()
+            check(user == "65530", f"{name} runs as the user {user}, and not as the default user")
 
     def finish_jobs(self) -> None:
         cluster = self.cluster
@@ -114,6 +127,12 @@ class Lifecycle:
             cluster.call("POST", f"/jobs/{job}/cancel", {})
             self.until_ended(job, "cancelled")
         until("the cancelled task to stop", lambda: not records.is_running(int(self.lines("endless")[0])))
+
+    def finish_sweep(self) -> None:
+        self.until_ended(self.sweep, "done")
+        runs = Counter(map(int, self.lines("copies")))
+        wrong = {index: runs[index] for index in range(SWEEP_COPIES) if runs[index] != 1}
+        check(not wrong, f"these copies of the sweep did not run exactly once: {wrong}")
 
     def finish_schedule(self) -> None:
         cluster = self.cluster

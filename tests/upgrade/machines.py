@@ -65,7 +65,6 @@ def form(cluster: Cluster) -> None:
     records.form_replicas(cluster)
     for node in ADDRESSES:
         add_node(cluster, node)
-    until("the cluster network", lambda: cluster.cli("old", "network", "enable"))
     cluster.cli("old", "ingress", "enable", "--local-ca")
 
 

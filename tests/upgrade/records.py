@@ -85,7 +85,7 @@ def form_replicas(cluster: Cluster) -> None:
         if replica > 1:
             cluster.cli("old", "cluster", "join", name, "--advertise", cluster.address(replica))
         settings = cluster.home / name / "replica.toml"
-        # From 0.8.0 on, a replica that joins has the settings of the others.
+        # A replica that joins has the settings of the others, except in 0.7.0, which window.py starts from.
         if "[webhooks]" not in settings.read_text():
             settings.write_text(settings.read_text() + SETTINGS.format(home=cluster.home))
         cluster.start(name, "old")

@@ -94,7 +94,7 @@ def check_new_cli(cluster: Cluster, old: str) -> None:
     expected = (f"replica 1 runs {old}", f"node {FORGOTTEN} runs {old}", f"to {version(cluster, 'last')} first")
     refused(cluster, "new", ["cluster", "upgrade"], *expected)
     refused(cluster, "new", ["cluster", "upgrade", "--apply"], *expected)
-    refused(cluster, "new", ["machine", "pools"], f"runs {old}, which may lack")
+    refused(cluster, "new", ["schedule", "run", "nightly"], f"runs {old}, which may lack")
 
 
 def check_replica(cluster: Cluster) -> None:
