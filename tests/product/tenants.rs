@@ -8,6 +8,7 @@ mod endpoints;
 mod fixtures;
 mod guards;
 mod harms;
+mod later_values;
 mod limits;
 mod lives;
 mod needed;

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use crate::{
+    Open,
     approvals::audited_subjects,
     context::MethodContext,
     error::{Code, Error, Result},
@@ -95,7 +96,7 @@ pub struct Change {
     /// Time of the change by the cluster clock. Absent if this replica does not know it.
     pub at: Option<String>,
     /// The kind of change.
-    pub what: Became,
+    pub what: Open<Became>,
     /// The version number of the record, starting at 1. For a removal, the last version.
     pub version: u64,
     /// The calls that caused the change. Empty if the control plane made the change itself, and
@@ -297,11 +298,11 @@ fn versions(
 
 /// Converts the versions of one record, oldest first, into changes.
 fn told(id: &str, versions: &[Version]) -> Result<Vec<Change>> {
-    let change = |revision, what, version| Change {
+    let change = |revision, what: Became, version| Change {
         id: id.to_owned(),
         revision,
         at: None,
-        what,
+        what: what.into(),
         version,
         by: None,
         differences: None,
@@ -426,7 +427,13 @@ mod tests {
         let told = told("x", versions).unwrap();
         let mut seen: Vec<_> = told
             .iter()
-            .map(|change| (change.revision, change.what, change.differences.as_ref().map(Vec::len)))
+            .map(|change| {
+                (
+                    change.revision,
+                    change.what.known().unwrap(),
+                    change.differences.as_ref().map(Vec::len),
+                )
+            })
             .collect();
         seen.sort_by_key(|change| change.0);
         seen

@@ -47,6 +47,7 @@ pub mod method;
 pub mod module;
 pub mod node;
 pub mod node_spec;
+mod open;
 pub mod past;
 pub mod pki;
 pub mod ports;
@@ -86,6 +87,7 @@ pub use module::{
     Catalog, CliVerb, Finding, Migration, Module, Periodic, Reconciler, Run, Severity, ShardBy,
     StatusHandler, Sweep,
 };
+pub use open::Open;
 pub use past::When;
 pub use registry::Registry;
 pub use secrets::{SecretBytes, SecretRef};

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::command::CommandKind;
 use crate::{
+    Open,
     cli::CliGroup,
     context::{Context, ReconcileContext},
     error::Result,
@@ -416,6 +417,12 @@ pub enum Severity {
     Info,
 }
 
+/// Plugins set this field, so it is no [`Open`]. A severity of a later release counts as the worst, so that no report
+/// passes because of it.
+fn read_severity<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Severity, D::Error> {
+    Ok(Open::<Severity>::deserialize(from)?.known().unwrap_or(Severity::Error))
+}
+
 /// A problem or notice reported by `palisade doctor`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -423,6 +430,7 @@ pub struct Finding {
     /// The name of the check, such as `nodes.lost`.
     pub check: String,
     /// The severity.
+    #[serde(deserialize_with = "read_severity")]
     pub severity: Severity,
     /// What the check found.
     pub message: String,

@@ -5,7 +5,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::node::InstancePhase;
+use crate::{Open, node::InstancePhase};
 
 /// How long to wait for [`Reason::NetworkBroken`] to pass. Nodes probe each other every 10 seconds.
 pub const NETWORK_PATIENCE_MS: u64 = 20_000;
@@ -132,7 +132,7 @@ pub enum Reason {
 #[non_exhaustive]
 pub struct Verdict {
     /// Whether the goal is reached.
-    pub state: State,
+    pub state: Open<State>,
     /// Why. Programs decide by this and the state; the texts are for people, and may change.
     pub reason: Reason,
     /// What is wrong, or what the workload waits for. Empty if nothing is.
@@ -172,7 +172,7 @@ impl Verdict {
             _ => State::Waiting,
         };
         Self {
-            state,
+            state: state.into(),
             reason,
             message: String::new(),
             summary,
@@ -212,7 +212,7 @@ pub struct Suspect {
     /// Its ID.
     pub id: String,
     /// Its phase. Null if it has been removed.
-    pub phase: Option<InstancePhase>,
+    pub phase: Option<Open<InstancePhase>>,
     /// How often it was restarted.
     pub restarts: u32,
 }

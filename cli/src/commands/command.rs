@@ -43,15 +43,19 @@ pub(super) async fn finished(session: &Session, client: &Client, sent: &Value) -
 
 /// The outcome of a command, or `None` if it has not finished.
 fn ended(record: &CommandRecord) -> Option<Outcome> {
-    let exit = match record.state {
-        CommandState::Succeeded => return Some(Ok(())),
-        CommandState::Failed => Exit::Error,
-        CommandState::TimedOut => Exit::TimedOut,
-        CommandState::Expired => Exit::Unavailable,
-        CommandState::Cancelled => Exit::Conflict,
-        CommandState::Held | CommandState::Pending | CommandState::Sent | CommandState::Running => {
+    let exit = match record.state.known() {
+        Some(CommandState::Succeeded) => return Some(Ok(())),
+        Some(CommandState::Failed) => Exit::Error,
+        Some(CommandState::TimedOut) => Exit::TimedOut,
+        Some(CommandState::Expired) => Exit::Unavailable,
+        Some(CommandState::Cancelled) => Exit::Conflict,
+        Some(
+            CommandState::Held | CommandState::Pending | CommandState::Sent | CommandState::Running,
+        ) => {
             return None;
         }
+        None if record.result.is_none() => return None,
+        None => Exit::Error,
     };
     let detail = format!(
         "{} on node {}: {}",

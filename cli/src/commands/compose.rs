@@ -300,16 +300,16 @@ impl Member {
     pub(super) async fn check_owner(&self, client: &Client, origin: &str, call: &Call) -> Outcome {
         let look = call.clone().dry_run(true).idempotency_key(edge::idempotency_key());
         let after = workload_change(send(client, origin, look).await?.body)?;
-        match after.change {
-            Change::Updated => {
+        match after.change.known() {
+            Some(Change::Updated) | None => {
                 let whose = Whose::named(&after.workload.tenant);
                 self.check_replaces(
                     origin,
                     &workload(client, after.workload.id.as_str(), &whose).await?.body,
                 )
             }
-            Change::Created => self.warn_of_app(client, &after.body).await,
-            Change::Unchanged => Ok(()),
+            Some(Change::Created) => self.warn_of_app(client, &after.body).await,
+            Some(Change::Unchanged) => Ok(()),
         }
     }
 

@@ -339,6 +339,13 @@ mod tests {
     }
 
     #[test]
+    fn a_phase_of_a_later_release_is_shown_as_it_was_sent() {
+        let mut nodes = sample();
+        nodes[1]["status"]["phase"] = json!("inRepair");
+        assert!(Nodes::table_at(&nodes, false, now()).render().contains(" inRepair,cordoned "));
+    }
+
+    #[test]
     fn a_wide_table_says_more() {
         insta::assert_snapshot!(Nodes::table_at(&sample(), true, now()).render(), @r"
         NAME    STATUS          CPU-RESERVED  MEMORY-RESERVED  INSTANCES  ADDRESS    AGE  POOL     REPLICA  AGENT  KERNEL  ID     MESSAGE

@@ -210,9 +210,9 @@ pub(super) fn exit_with(code: i32) -> Outcome {
 
 /// That of the task of a finished step.
 async fn exit_code(client: &Client, job: &Value, step: &StepRecord) -> Outcome<i32> {
-    match (step.state, own_exit_code(step)) {
-        (JobState::Done, _) => Ok(0),
-        (JobState::Failed, Some(code @ 1..=255)) => {
+    match (step.state.known(), own_exit_code(step)) {
+        (Some(JobState::Done), _) => Ok(0),
+        (Some(JobState::Failed), Some(code @ 1..=255)) => {
             // A plain exit code speaks for itself.
             if failure_code(step) != Some("EXIT_CODE") {
                 output::say(shown(&step.message));

@@ -141,9 +141,9 @@ type Key = Record<SecretKeyRecord>;
 /// Continues with a progress message while the rotation to `version` runs. Then breaks with the current key, which is a
 /// later one if that version was abandoned.
 fn rotation(keys: &[Key], version: u64) -> ControlFlow<Key, String> {
-    let is_gone = |key: &Key| matches!(key.state, KeyState::Dropped | KeyState::Lost);
+    let is_gone = |key: &Key| matches!(key.state.known(), Some(KeyState::Dropped | KeyState::Lost));
     let before = keys.iter().find(|key| key.version < version && !is_gone(key));
-    let in_state = |state| keys.iter().find(|key| key.state == state);
+    let in_state = |state: KeyState| keys.iter().find(|key| key.state == state);
     if let (None, Some(current)) = (before, in_state(KeyState::Current)) {
         return ControlFlow::Break(current.clone());
     }

@@ -254,10 +254,10 @@ fn render(timeline: &Timeline, zone: &TimeZone) -> String {
             lines.push(its_day.clone());
             day = its_day;
         }
-        let mark = match entry.level {
-            Level::Error => "!!",
-            Level::Warning => " !",
-            Level::Info => "  ",
+        let mark = match entry.level.known() {
+            Some(Level::Error) => "!!",
+            Some(Level::Warning) | None => " !",
+            Some(Level::Info) => "  ",
         };
         lines.push(format!("{} {mark} {}", time(&entry.at, zone, "%T"), shown(&entry.text)));
         for line in &entry.lines {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use palisade_contract::{
-    Check, Error, Method, MethodContext, Problems, Resource, Result, Verb, Watched,
+    Check, Error, Method, MethodContext, Open, Problems, Resource, Result, Verb, Watched,
     approvals::Scoped,
     effects::Effect,
     id::{NAME_RULE, is_name},
@@ -178,7 +178,7 @@ pub struct PolicyRecord {
     /// The owning tenant. Empty for cluster-scoped resources.
     pub tenant: String,
     /// Whether approvals are required.
-    pub mode: PolicyMode,
+    pub mode: Open<PolicyMode>,
     /// Required approvals by batch size.
     pub thresholds: Vec<Threshold>,
     /// The methods and command kinds that require approval. Empty means all destructive ones.
@@ -257,7 +257,7 @@ impl PolicyRow {
         PolicyRecord {
             id: policy_key(&self.tenant),
             tenant: self.tenant.clone(),
-            mode: self.mode,
+            mode: self.mode.into(),
             thresholds: self.thresholds.clone(),
             kinds: self.kinds.clone(),
             life_seconds: self.life_seconds,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use palisade_contract::{
-    CommandId, Context, Error, MethodContext, Result, approvals::Scoped, effects::Effect,
+    CommandId, Context, Error, MethodContext, Open, Result, approvals::Scoped, effects::Effect,
     time::rfc3339,
 };
 use palisade_state::{Tx, View};
@@ -68,7 +68,7 @@ pub struct ApprovalRecord {
     /// The tenant that owns the targets. Empty if they are cluster-scoped.
     pub tenant: String,
     /// The current state.
-    pub state: State,
+    pub state: Open<State>,
     /// Every operation in the batch, with its target.
     pub scope: Vec<Scoped>,
     /// Number of operations.
@@ -139,7 +139,7 @@ pub(crate) fn record(
     let record = ApprovalRecord {
         id: row.id.clone(),
         tenant: row.tenant.clone(),
-        state: row.state,
+        state: row.state.into(),
         scope: row.scope.clone(),
         size: row.scope.len() as u64,
         calls: row

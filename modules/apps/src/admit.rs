@@ -32,7 +32,10 @@ pub(crate) fn authorize(
         crate::access::authorize_part(&cx.context, tx.view(), &cx.principal, action, &part)
     };
     let name = &member.name;
-    match (member.kind, member.change) {
+    let (Some(kind), Some(change)) = (member.kind.known(), member.change.known()) else {
+        return Err(Error::internal(format!("the change of {name} is unknown")));
+    };
+    match (kind, change) {
         (_, Change::Unchanged | Change::Kept) | (Kind::Step, Change::Removed) => Ok(()),
         (Kind::Workload, Change::Removed) => may("compute:workloads:remove", "workload", name),
         // Like `workloads.deploy`, an app's deploy waits for the approvals that the policy requires.
@@ -362,7 +365,7 @@ impl DeployPlan {
         }
 
         for (planned, item) in self.workloads.iter_mut().zip(&resolved.workloads) {
-            if matches!(planned.change.change, Change::Unchanged | Change::Started) {
+            if matches!(planned.change.change.known(), Some(Change::Unchanged | Change::Started)) {
                 continue;
             }
             let plan =

@@ -1,7 +1,7 @@
 //! The methods that the CLI and the console call, with their requests and responses.
 
 use palisade_contract::{
-    Verb,
+    Open, Verb,
     endpoint::{Endpoint, Page},
 };
 use palisade_workloads::api::{InstanceResponse, MovedTags, VolumeStatus};
@@ -205,7 +205,11 @@ impl MemberChange {
 impl AppSnapshot {
     /// Why it was taken, for people.
     pub fn shown_cause(&self) -> String {
-        let words = match (self.cause, self.before_deploy) {
+        let cause = match self.cause {
+            Open::Known(cause) => cause,
+            Open::Unknown(text) => return text.to_owned(),
+        };
+        let words = match (cause, self.before_deploy) {
             (Occasion::Deploy, Some(number)) => return format!("before deploy {number}"),
             (Occasion::Deploy, None) => "deploy",
             (Occasion::Restore, _) if self.partial => "set aside",

@@ -1,6 +1,6 @@
 //! How an app is, as every client shows it. Its record's `state` only says how its newest deploy has ended.
 
-use palisade_contract::node::Wanted;
+use palisade_contract::{Open, node::Wanted};
 use palisade_workloads::{WorkloadCondition, apps::Observed};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -55,7 +55,7 @@ impl From<AppState> for OverallState {
 #[schemars(rename = "AppOverallCondition")]
 pub struct Condition {
     /// The word for it.
-    pub state: OverallState,
+    pub state: Open<OverallState>,
     /// The number of its newest deploy, or of the one to which a cancel has returned it.
     pub version: u64,
     /// What it is doing, or what is wrong. Empty if there is nothing to say.
@@ -67,7 +67,7 @@ impl AppRecord {
     #[must_use]
     pub fn condition(&self) -> Condition {
         self.condition.clone().unwrap_or_else(|| Condition {
-            state: self.state.into(),
+            state: self.state.map(OverallState::from),
             version: self.version,
             message: self.message.clone(),
         })
@@ -93,17 +93,17 @@ pub(crate) fn of(app: &AppRecord, workloads: &[Observed]) -> Condition {
     let is_parked = workloads.iter().all(is_stopped) && workloads.iter().any(was_stopped_by_user);
 
     if let Some(restored) = &app.restored {
-        condition.state = restored.state.into();
+        condition.state = restored.state.map(OverallState::from);
         condition.version = restored.version;
         condition.message = format!("deploy {}: {}", app.version, app.message);
     } else if has_failed && is_parked {
-        condition.state = OverallState::Stopped;
+        condition.state = OverallState::Stopped.into();
         condition.message = format!("deploy {}: {}", app.version, app.message);
     } else if app.deploy.state == State::Cancelled {
-        condition.state = OverallState::Cancelled;
+        condition.state = OverallState::Cancelled.into();
     }
 
-    if matches!(condition.state, OverallState::Running | OverallState::Degraded) {
+    if matches!(condition.state.known(), Some(OverallState::Running | OverallState::Degraded)) {
         condition.judge(workloads);
     }
     condition
@@ -118,12 +118,12 @@ impl Condition {
         let stopped = Vec::from_iter(stopped.map(service));
 
         if workloads.iter().any(loops) {
-            self.state = OverallState::CrashLoop;
+            self.state = OverallState::CrashLoop.into();
         } else if self.state == OverallState::Running {
             if !workloads.is_empty() && workloads.iter().all(is_stopped) {
-                self.state = OverallState::Stopped;
+                self.state = OverallState::Stopped.into();
             } else if !stopped.is_empty() {
-                self.state = OverallState::PartlyStopped;
+                self.state = OverallState::PartlyStopped.into();
                 self.remark(&format!("stopped: {}", stopped.join(", ")));
             }
         }

@@ -36,11 +36,11 @@ pub(crate) fn approval(
     changes: &[MemberChange],
     lost_backups: &[Effect],
 ) -> Result<(u32, Option<StepSpec>)> {
-    let kind_of = |member: &MemberChange| match (member.kind, member.change) {
-        (_, Change::Unchanged | Change::Kept) => None,
-        (Kind::Workload, Change::Removed) => Some("workloads.remove"),
-        (Kind::Volume, _) => Some("volumes.remove"),
-        (_, Change::Removed) => None,
+    let kind_of = |member: &MemberChange| match (member.kind.known(), member.change.known()) {
+        (_, Some(Change::Unchanged | Change::Kept)) => None,
+        (Some(Kind::Workload), Some(Change::Removed)) => Some("workloads.remove"),
+        (Some(Kind::Volume), _) => Some("volumes.remove"),
+        (_, Some(Change::Removed)) => None,
         _ => Some(gates::DEPLOY),
     };
 
@@ -77,11 +77,11 @@ fn describe(member: &MemberChange) -> String {
     let paths: Vec<&str> =
         member.differences.iter().take(3).map(|difference| difference.path.as_str()).collect();
     let paths = paths.join(" ").replace(char::is_control, "");
-    match member.change {
-        Change::Removed => format!("remove {}", member.name),
-        Change::Run => format!("run {}", member.name),
-        Change::Started => format!("start {}", member.name),
-        Change::Created => format!("create {}", member.name),
+    match member.change.known() {
+        Some(Change::Removed) => format!("remove {}", member.name),
+        Some(Change::Run) => format!("run {}", member.name),
+        Some(Change::Started) => format!("start {}", member.name),
+        Some(Change::Created) => format!("create {}", member.name),
         _ => format!("update {} ({paths})", member.name),
     }
 }

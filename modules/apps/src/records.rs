@@ -407,11 +407,11 @@ impl DeployRow {
             });
         };
 
-        let (state, mut message) = match job.state {
+        let (state, mut message) = match job.state.known() {
             _ if !job.is_finished() && job.error.is_empty() => (State::Running, job.message),
             _ if !job.is_finished() => (State::Running, job.error),
-            JobState::Done => (State::Done, String::new()),
-            JobState::Failed => (State::Failed, job.error),
+            Some(JobState::Done) => (State::Done, String::new()),
+            Some(JobState::Failed) => (State::Failed, job.error),
             _ => {
                 let by = job.cancelled_by.as_deref().unwrap_or("the control plane");
                 (State::Cancelled, format!("cancelled by {by}"))

@@ -1,6 +1,6 @@
 //! The response types.
 
-use palisade_contract::Warnings;
+use palisade_contract::{Open, Warnings};
 use palisade_jobs::StepRecord;
 use palisade_workloads::{InstanceResponse, VolumeStatus, WorkloadCondition, WorkloadPlan};
 use schemars::JsonSchema;
@@ -43,13 +43,13 @@ pub enum Change {
 #[schemars(rename = "AppMemberChange")]
 pub struct MemberChange {
     /// What it is.
-    pub kind: Kind,
+    pub kind: Open<Kind>,
     /// Its short name. For a volume, the name in its mounts.
     pub service: String,
     /// Its full name.
     pub name: String,
     /// What happens to it.
-    pub change: Change,
+    pub change: Open<Change>,
     /// The fields that change: at most 40, and fewer if many members change.
     pub differences: Vec<Difference>,
     /// For people: the image, variables and routes that change, and the edits that are undone. Absent if there are none.
@@ -64,10 +64,10 @@ impl MemberChange {
     pub(crate) fn new(member: &Member, change: Change) -> Self {
         let (service, name) = (member.service.clone(), member.name.clone());
         Self {
-            kind: member.kind,
+            kind: member.kind.into(),
             service,
             name,
-            change,
+            change: change.into(),
             differences: Vec::new(),
             summary: Vec::new(),
             plan: None,
@@ -95,9 +95,9 @@ pub struct Changed {
     /// The number of the deploy.
     pub version: u64,
     /// Where its containers are.
-    pub network: Network,
+    pub network: Open<Network>,
     /// What happens to the app.
-    pub change: Change,
+    pub change: Open<Change>,
     /// The ID of the job that makes the changes. Null if there are none, and in a dry run.
     pub job: Option<String>,
     /// How many approvals the job waits for.
@@ -167,9 +167,9 @@ pub struct AppRecord {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clone: Option<crate::clones::CloneRecord>,
     /// Where its containers are.
-    pub network: Network,
+    pub network: Open<Network>,
     /// How its newest deploy has ended, and whether its workloads are as they were asked to be.
-    pub state: AppState,
+    pub state: Open<AppState>,
     /// What to show. It also knows a stopped app, and a crash loop between its crashes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<Condition>,
@@ -237,7 +237,7 @@ pub struct Restored {
     /// Its number.
     pub version: u64,
     /// `running` or `degraded`.
-    pub state: AppState,
+    pub state: Open<AppState>,
 }
 
 /// A route of an app.
@@ -262,7 +262,7 @@ pub struct Url {
 #[schemars(rename = "AppMemberRecord")]
 pub struct MemberRecord {
     /// What it is.
-    pub kind: Kind,
+    pub kind: Open<Kind>,
     /// Its short name.
     pub service: String,
     /// Its full name.
@@ -274,7 +274,7 @@ pub struct MemberRecord {
     pub state: String,
     /// For a workload that exists, what to show in place of `state`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub condition: Option<WorkloadCondition>,
+    pub condition: Option<Open<WorkloadCondition>>,
     /// The number of healthy instances.
     pub healthy: u32,
     /// The desired number of instances.
@@ -303,7 +303,7 @@ pub struct DeployRecord {
     /// The ID of its job.
     pub job: String,
     /// Its state.
-    pub state: State,
+    pub state: Open<State>,
     /// What it is doing, or why it did not succeed.
     pub message: String,
     /// Who submitted it.

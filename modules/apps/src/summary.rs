@@ -36,9 +36,9 @@ pub(crate) fn add(
     for (planned, item) in plan.workloads.iter_mut().zip(&resolved.workloads) {
         let wanted = &item.spec.spec;
         let mut summary = Summary { lines: Vec::new(), list_bytes_max };
-        match (planned.change.change, &planned.current) {
-            (Change::Created, _) => summary.routes(&[], &wanted.routes),
-            (Change::Updated, Some(now)) => {
+        match (planned.change.change.known(), &planned.current) {
+            (Some(Change::Created), _) => summary.routes(&[], &wanted.routes),
+            (Some(Change::Updated), Some(now)) => {
                 let replaced = plan.scope.replaced_secrets.get(&item.member.service);
                 summary.list("secrets replaced", replaced.into_iter());
                 summary.update(cx, view, now, wanted)?;

@@ -58,9 +58,9 @@ impl DrainJobs for Service {
         let Some(id) = recorded.last() else { return Ok(None) };
         let job = cx.service::<Jobs>()?.get(view, id)?.filter(JobRecord::is_finished);
         Ok(job.map(|job| {
-            let message = match job.state {
-                JobState::Done => without_step(&job.message).to_owned(),
-                JobState::Failed => format!("failed: {}", without_step(&job.error)),
+            let message = match job.state.known() {
+                Some(JobState::Done) => without_step(&job.message).to_owned(),
+                Some(JobState::Failed) => format!("failed: {}", without_step(&job.error)),
                 _ => "cancelled".to_owned(),
             };
             EndedDrain { succeeded: job.state == JobState::Done, message, job: job.id }

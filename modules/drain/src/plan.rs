@@ -7,7 +7,7 @@ use palisade_capacity::{
     service::Pools,
 };
 use palisade_contract::{
-    Check, Context, InstanceId, Result, node::Node, ports::Misfit, volumes::Switches,
+    Check, Context, InstanceId, Open, Result, node::Node, ports::Misfit, volumes::Switches,
 };
 use palisade_inventory::Cordon;
 use palisade_jobs::process;
@@ -54,10 +54,10 @@ impl DrainPlan {
         self,
         tied: &BTreeSet<InstanceId>,
     ) -> BTreeMap<InstanceId, String> {
-        let immovable = self.items.into_iter().filter(|item| match item.action {
-            DrainAction::Block => true,
-            DrainAction::Move => tied.contains(&item.id),
-            DrainAction::Stop | DrainAction::Wait | DrainAction::Force => false,
+        let immovable = self.items.into_iter().filter(|item| match item.action.known() {
+            Some(DrainAction::Block) | None => true,
+            Some(DrainAction::Move) => tied.contains(&item.id),
+            Some(DrainAction::Stop | DrainAction::Wait | DrainAction::Force) => false,
         });
         immovable.map(|item| (item.id, item.name)).collect()
     }
@@ -71,9 +71,9 @@ pub struct DrainPlanItem {
     /// Its name.
     pub name: String,
     /// Whether it is an instance of a workload or a task.
-    pub kind: DrainItemKind,
+    pub kind: Open<DrainItemKind>,
     /// What would happen to it.
-    pub action: DrainAction,
+    pub action: Open<DrainAction>,
     /// The node that its replacement would get. Resource plugins other than `cpumem` are not asked.
     pub to: Option<String>,
     /// What would keep it on the node.
@@ -155,8 +155,8 @@ fn instance(
     Ok(DrainPlanItem {
         id: one.id,
         name: one.name,
-        kind: DrainItemKind::Instance,
-        action,
+        kind: DrainItemKind::Instance.into(),
+        action: action.into(),
         to,
         blocker,
     })
@@ -218,10 +218,17 @@ pub(crate) fn of(
             (false, true) => DrainAction::Force,
             (false, false) => DrainAction::Wait,
         };
-        DrainPlanItem { id, name, kind: DrainItemKind::Task, action, to: None, blocker: None }
+        DrainPlanItem {
+            id,
+            name,
+            kind: DrainItemKind::Task.into(),
+            action: action.into(),
+            to: None,
+            blocker: None,
+        }
     }));
     let moves = |item: &DrainPlanItem| {
-        matches!(item.action, DrainAction::Move) && item.blocker.is_none() && item.to.is_none()
+        item.action == DrainAction::Move && item.blocker.is_none() && item.to.is_none()
     };
     let others: BTreeSet<_> =
         items.iter().filter(|item| !moves(item)).map(|item| item.id.clone()).collect();
@@ -233,7 +240,7 @@ pub(crate) fn of(
             None => {}
         }
         if item.blocker.is_some() {
-            item.action = if force { DrainAction::Force } else { DrainAction::Block };
+            item.action = Open::Known(if force { DrainAction::Force } else { DrainAction::Block });
         }
     }
 

@@ -1,5 +1,6 @@
 //! Operations and their results as the API shows them.
 
+use palisade_contract::Open;
 use palisade_jobs::{JobRecord, JobState};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -30,7 +31,7 @@ pub struct OperationRecord {
     /// It halts when more nodes than this have failed.
     pub max_failures: u32,
     /// The job's state. It is `done` even if nodes failed, as long as they stayed within `maxFailures`.
-    pub state: JobState,
+    pub state: Open<JobState>,
     /// The nodes by state.
     pub nodes: NodeCounts,
     /// What it is doing or waiting for.

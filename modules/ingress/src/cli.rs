@@ -2,8 +2,9 @@
 
 use std::{fs::File, io::Read};
 
-use palisade_contract::cli::{
-    Cell, CliArg, CliColumn, CliCommand, CliGroup, CliWait, Progress, text_file,
+use palisade_contract::{
+    Open,
+    cli::{Cell, CliArg, CliColumn, CliCommand, CliGroup, CliWait, Progress, text_file},
 };
 use serde_json::Value;
 
@@ -216,14 +217,15 @@ fn arrived(ingress: &Value) -> Progress {
     let mut progress = Progress::Done;
     for IngressAddress { address, state, problem, .. } in addresses {
         match state {
-            IngressAddressState::Active => {}
-            IngressAddressState::Moving => {
+            Open::Known(IngressAddressState::Active) => {}
+            Open::Known(IngressAddressState::Moving) => {
                 return Progress::Waiting(format!("{address} is moving"));
             }
-            IngressAddressState::Failed => {
+            Open::Known(IngressAddressState::Failed) => {
                 progress =
                     Progress::Failed(format!("{address} is stored, and is retried: {problem}"));
             }
+            Open::Unknown(text) => return Progress::Waiting(format!("{address} is {text}")),
         }
     }
     progress

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures::future::BoxFuture;
 use palisade_contract::{
-    Check, Code, Error, Method, MethodContext, NodeId, Resource, Result, Verb, Watched,
+    Check, Code, Error, Method, MethodContext, NodeId, Open, Resource, Result, Verb, Watched,
     changes::{Changes, Subject},
     method::Records,
     node::{HostFacts, Node, NodePhase},
@@ -156,7 +156,7 @@ impl NodeResponse {
 #[serde(rename_all = "camelCase")]
 pub struct NodeCondition {
     /// The current state.
-    pub phase: NodePhase,
+    pub phase: Open<NodePhase>,
     /// The replica that holds the agent's session.
     pub replica: Option<u64>,
     /// The address at which the node's instances are reachable.
@@ -358,7 +358,7 @@ fn record(cx: &MethodContext, view: &View, row: NodeRow, revision: u64) -> Resul
     };
     let node = NodeRecord {
         status: NodeCondition {
-            phase: node.phase,
+            phase: node.phase.into(),
             replica: node.session.as_ref().map(|session| session.replica),
             address: node.facts.address.clone(),
             message,

@@ -95,15 +95,15 @@ impl<'a> Listing<'a> {
 
         let mut template = StepRecord { queue: None, ..own.clone() };
         template.output.clear();
-        template.message = match own.state {
-            JobState::Running if step.slot.is_some() => "waiting for a slot".to_owned(),
+        template.message = match own.state.known() {
+            Some(JobState::Running) if step.slot.is_some() => "waiting for a slot".to_owned(),
             _ if own.started_at.is_none() => own.message.clone(),
             _ => String::new(),
         };
         JOIN_KIND.clone_into(&mut own.kind);
         if own.state == JobState::Running {
             // It waits for its copies, as for dependencies.
-            own.state = JobState::Queued;
+            own.state = JobState::Queued.into();
         }
         let own = is_named.then_some(Ok(own));
         if filter.copies == Selection::None {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_contract::{InstanceId, Result, cause::Source, time::rfc3339};
+use palisade_contract::{InstanceId, Open, Result, cause::Source, time::rfc3339};
 use palisade_scheduler::dag::{self, Leasing, State};
 use palisade_state::View;
 use schemars::JsonSchema;
@@ -36,8 +36,12 @@ pub enum JobState {
 impl JobState {
     /// What clients show. It is `running` for as long as there is work left, and `waiting` while that only waits for a node.
     #[must_use]
-    pub fn shown(self, has_work_left: bool, is_waiting: bool) -> &'static str {
-        match if has_work_left { Self::Running } else { self } {
+    pub fn shown(state: Open<Self>, has_work_left: bool, is_waiting: bool) -> &'static str {
+        let state = match state {
+            Open::Known(state) => state,
+            Open::Unknown(text) => return text,
+        };
+        match if has_work_left { Self::Running } else { state } {
             Self::Running if is_waiting => "waiting",
             Self::Running => "running",
             Self::Queued => "queued",
@@ -95,7 +99,7 @@ pub struct JobRecord {
     /// What it works on.
     pub subject: String,
     /// The roll-up of its steps: failed if any failed, else running, queued, cancelled or done.
-    pub state: JobState,
+    pub state: Open<JobState>,
     /// Its steps by state, with their copies.
     pub steps: StepCounts,
     /// Its steps that have `count` or `forEach`, unless each copy has its own volumes. Absent if there are none.
@@ -119,7 +123,7 @@ pub struct JobRecord {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_name: Option<String>,
     /// What started it. Unknown for a job from before release 0.5.0.
-    pub source: Option<Source>,
+    pub source: Option<Open<Source>>,
     /// Why it was started. For a user's job, this is the reason given with it or with its request for approval, or empty.
     pub reason: String,
     /// The ID of the latest approval that it has asked for, or else of the one that started it.
@@ -154,7 +158,7 @@ impl JobRecord {
     #[must_use]
     pub fn shown_state(&self) -> &'static str {
         let continues = self.state == JobState::Failed && self.is_pipeline() && !self.is_finished();
-        self.state.shown(continues, is_waiting(self.queue.as_ref()))
+        JobState::shown(self.state, continues, is_waiting(self.queue.as_ref()))
     }
 }
 
@@ -170,7 +174,7 @@ pub struct StepRecord {
     /// What runs it, such as `instance.swap` or `batch.task`.
     pub kind: String,
     /// Its state.
-    pub state: JobState,
+    pub state: Open<JobState>,
     /// How its task waits for a node. Absent if it has not.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub queue: Option<QueueRecord>,
@@ -199,12 +203,12 @@ impl StepRecord {
     /// The state that clients show. `state` calls a sweep's own step queued until its copies have ended.
     #[must_use]
     pub fn shown_state(&self) -> &'static str {
-        let has_work_left = match self.state {
-            JobState::Queued => self.kind == JOIN_KIND && self.started_at.is_some(),
-            JobState::Failed => self.finished_at.is_none(),
+        let has_work_left = match self.state.known() {
+            Some(JobState::Queued) => self.kind == JOIN_KIND && self.started_at.is_some(),
+            Some(JobState::Failed) => self.finished_at.is_none(),
             _ => false,
         };
-        self.state.shown(has_work_left, is_waiting(self.queue.as_ref()))
+        JobState::shown(self.state, has_work_left, is_waiting(self.queue.as_ref()))
     }
 }
 
@@ -266,7 +270,7 @@ pub(crate) fn job_with(
         tenant: row.tenant.clone(),
         template: row.template.clone(),
         subject: row.subject.clone(),
-        state: row.roll_up().into(),
+        state: JobState::from(row.roll_up()).into(),
         steps,
         sweeps,
         queue: row.wait.record(waiting),
@@ -276,7 +280,7 @@ pub(crate) fn job_with(
         rerun: row.rerun.clone(),
         created_by: row.created_by.clone(),
         token_name: None,
-        source: row.source,
+        source: row.source.map(Open::Known),
         reason: row.reason.clone(),
         approval: row.approval.clone(),
         cancelled_by: CANCELS.get(view, &row.id)?.map(|cancel| cancel.value.by),
@@ -304,7 +308,7 @@ pub fn step(view: &View, job: &str, steps: &[dag::Step], at: u32) -> Result<Step
         id: format!("{at:05}"),
         name: spec.id.clone(),
         kind: spec.kind.clone(),
-        state: row.progress.state.into(),
+        state: JobState::from(row.progress.state).into(),
         queue: row.wait.record(row.wait.since_ms.is_some().into()),
         after: spec.after.iter().map(|one| steps[*one as usize].id.clone()).collect(),
         message,

@@ -1,8 +1,8 @@
 //! The methods `pki.*`.
 
 use palisade_contract::{
-    Check, Code, Error, Method, MethodContext, Nothing, Problem, Problems, Resource, Result, Verb,
-    Watched,
+    Check, Code, Error, Method, MethodContext, Nothing, Open, Problem, Problems, Resource, Result,
+    Verb, Watched,
     effects::Effect,
     method::Records,
     pki::{Authorities, Ca, Phase},
@@ -165,7 +165,7 @@ pub struct CaRecord {
 #[schemars(rename = "CaRotationRecord")]
 pub struct RotationRecord {
     /// `idle`, `adding`, `trusting`, `issuing` or `dropping`.
-    pub phase: Phase,
+    pub phase: Open<Phase>,
     /// The rotation number, starting at 1. It is 0 if the CA was never rotated.
     pub number: u64,
     /// The caller who started the rotation.
@@ -290,7 +290,7 @@ fn shown(cx: &MethodContext, view: &View, row: &Authorities) -> Result<StatusRec
     Ok(StatusRecord {
         authorities,
         rotation: RotationRecord {
-            phase: row.phase,
+            phase: row.phase.into(),
             number: row.rotation,
             by: row.by.clone(),
             begun_at: time(row.begun_ms),

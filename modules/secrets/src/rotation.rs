@@ -12,8 +12,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures::future::BoxFuture;
 use palisade_contract::{
-    Code, Context, Error, Method, MethodContext, Nothing, ReconcileContext, Reconciler, Resource,
-    Result, Run, ShardBy, Watched, time::rfc3339,
+    Code, Context, Error, Method, MethodContext, Nothing, Open, ReconcileContext, Reconciler,
+    Resource, Result, Run, ShardBy, Watched, time::rfc3339,
 };
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
@@ -50,7 +50,7 @@ pub struct SecretKeyRecord {
     /// The version number, starting at 1.
     pub version: u64,
     /// The current state.
-    pub state: KeyState,
+    pub state: Open<KeyState>,
     /// Number of secrets encrypted with the key.
     pub secrets: u64,
     /// The replicas that have the key.
@@ -103,7 +103,7 @@ fn list(cx: &MethodContext, view: &View, _: Nothing) -> Result<Vec<SecretKeyReco
         Ok(SecretKeyRecord {
             id: key.id.clone(),
             version: key.version,
-            state: key.state,
+            state: key.state.into(),
             secrets: counts.get(&key.id).copied().unwrap_or(0),
             lacking: voters.iter().filter(lacks).copied().collect(),
             held_by: held_by.into_iter().collect(),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use palisade_contract::{
-    Check, Code, Endpoint, Error, Method, MethodContext, Problems, Resource, Result,
+    Check, Code, Endpoint, Error, Method, MethodContext, Open, Problems, Resource, Result,
     input::Nothing, method::PUBLIC,
 };
 use palisade_state::View;
@@ -37,7 +37,7 @@ pub struct SigninChoice {
     /// The name.
     pub name: String,
     /// Who signs in through it.
-    pub kind: Kind,
+    pub kind: Open<Kind>,
     /// The issuer URL.
     pub issuer: String,
     /// The `aud` claim that its tokens must have.
@@ -274,7 +274,7 @@ pub(crate) fn methods(issuers: &Arc<Issuers>) -> Vec<Method> {
 fn choices(_: &MethodContext, view: &View, _: Nothing) -> Result<SigninChoices> {
     let choice = |provider: providers::Provider| SigninChoice {
         name: provider.name,
-        kind: provider.kind,
+        kind: provider.kind.into(),
         issuer: provider.issuer,
         audience: provider.audience,
         console_url: provider.console_url,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_contract::{Result, tenants::Amounts, time::rfc3339};
+use palisade_contract::{Open, Result, tenants::Amounts, time::rfc3339};
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -87,7 +87,7 @@ pub struct TenantRecord {
     /// The name.
     pub name: String,
     /// `active`, `suspended`, `deleting` or `deleted`.
-    pub state: State,
+    pub state: Open<State>,
     /// The quotas.
     pub quotas: QuotaRecord,
     /// Its weight. While tenants wait for a pool's capacity, they get it in proportion to their weights.
@@ -117,7 +117,7 @@ impl Default for TenantRecord {
     fn default() -> Self {
         Self {
             name: String::new(),
-            state: State::Active,
+            state: State::Active.into(),
             quotas: quotas(&Quotas::default()),
             weight: weight::DEFAULT,
             default_cpu: None,
@@ -140,7 +140,7 @@ pub struct UsageRecord {
     /// The tenant.
     pub tenant: String,
     /// The current state.
-    pub state: State,
+    pub state: Open<State>,
     /// The current usage.
     pub used: UsedRecord,
     /// The quotas.
@@ -194,7 +194,7 @@ pub(crate) fn tenant(
     let limits = Limits::under(view, &row.name, &row.quotas)?;
     Ok(TenantRecord {
         name: row.name.clone(),
-        state: row.state,
+        state: row.state.into(),
         quotas: quotas(&row.quotas),
         weight: row.weight.unwrap_or(weight::DEFAULT),
         default_cpu: limits.cpu.default.map(threads),
@@ -230,7 +230,7 @@ pub(crate) fn usage(view: &View, row: &TenantRow) -> Result<UsageRecord> {
     };
     Ok(UsageRecord {
         tenant: row.name.clone(),
-        state: row.state,
+        state: row.state.into(),
         used: used(takes),
         quotas: quotas(&row.quotas),
         left: quotas(&left),

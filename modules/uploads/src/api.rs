@@ -44,7 +44,7 @@ pub static REMOVE_UPLOAD: Endpoint<RemoveUpload, UploadRecord> =
 impl UploadRecord {
     /// Whether a connected node has all of it.
     pub fn is_on_a_node(&self) -> bool {
-        matches!(self.state, UploadState::Ready | UploadState::Copying)
+        matches!(self.state.known(), Some(UploadState::Ready | UploadState::Copying))
     }
 
     /// Whether it is on a node, and will not be deleted before a deploy uses it.

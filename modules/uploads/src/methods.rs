@@ -3,8 +3,8 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use palisade_contract::{
-    Check, Code, Context, Error, Method, MethodContext, Problems, Resource, Result, Verb, Watched,
-    access::TUNNEL, method::Records, node::Node, time::rfc3339, uploads::TransferTarget,
+    Check, Code, Context, Error, Method, MethodContext, Open, Problems, Resource, Result, Verb,
+    Watched, access::TUNNEL, method::Records, node::Node, time::rfc3339, uploads::TransferTarget,
 };
 use palisade_inventory::NodeQuestions;
 use palisade_node_config::uploads::{Transfer, UploadId, hex_of, image_architecture};
@@ -61,7 +61,7 @@ pub struct UploadRecord {
     /// Its size, including the layers that it shares with other images.
     pub bytes: u64,
     /// Its state.
-    pub state: UploadState,
+    pub state: Open<UploadState>,
     /// The names of the nodes that keep it.
     pub nodes: Vec<String>,
     /// Why the last copy could not be made.
@@ -301,7 +301,7 @@ fn capacity(cx: &Context, view: &View, node: &palisade_contract::NodeId) -> Resu
 fn record(cx: &Context, view: &View, id: String, row: UploadRow) -> Result<UploadRecord> {
     Ok(UploadRecord {
         id,
-        state: state(cx, view, &row)?,
+        state: state(cx, view, &row)?.into(),
         nodes: holders(cx, view, &row)?.into_iter().map(|node| node.name).collect(),
         bytes_max: row
             .receiver

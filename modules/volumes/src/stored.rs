@@ -12,9 +12,9 @@ pub(crate) enum Ending {
 
 /// [`Upkeep::failure`] after a job has ended.
 pub(crate) fn failure_text(job: &JobRecord) -> String {
-    match job.state {
-        JobState::Failed => format!("{} failed: {}", job.template, job.error),
-        JobState::Cancelled => format!("{} was cancelled", job.template),
+    match job.state.known() {
+        Some(JobState::Failed) => format!("{} failed: {}", job.template, job.error),
+        Some(JobState::Cancelled) => format!("{} was cancelled", job.template),
         _ => String::new(),
     }
 }

@@ -127,7 +127,7 @@ impl InstanceResponse {
 
     /// Whether it is in one of these phases.
     pub fn is_running(&self) -> bool {
-        Self::RUNNING_PHASES.contains(&self.status.phase)
+        Self::RUNNING_PHASES.iter().any(|phase| self.status.phase == *phase)
     }
 
     /// Whether it has a process that a signal can reach.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use palisade_capacity::service::Pools;
 use palisade_contract::{
-    Context, InstanceId, Result, WorkloadId, node::InstancePhase, verdict::Goal,
+    Context, InstanceId, Open, Result, WorkloadId, node::InstancePhase, verdict::Goal,
 };
 use palisade_state::View;
 
@@ -72,13 +72,14 @@ pub fn workloads(cx: &Context, view: &View, name: &str, of: Option<&str>) -> Res
         let facts = Facts::read(cx, view, &row.value, instances.values().collect())?;
         let (spec, status) = (facts.spec(), facts.status());
         let phase = match status.condition() {
-            WorkloadCondition::Pending => "pending",
-            WorkloadCondition::Progressing => "progressing",
-            WorkloadCondition::Running => "running",
-            WorkloadCondition::Degraded => "degraded",
-            WorkloadCondition::CrashLoop => "in a crash loop",
-            WorkloadCondition::Stopped => "stopped",
-            WorkloadCondition::Removing => "being removed",
+            Open::Known(WorkloadCondition::Pending) => "pending",
+            Open::Known(WorkloadCondition::Progressing) => "progressing",
+            Open::Known(WorkloadCondition::Running) => "running",
+            Open::Known(WorkloadCondition::Degraded) => "degraded",
+            Open::Known(WorkloadCondition::CrashLoop) => "in a crash loop",
+            Open::Known(WorkloadCondition::Stopped) => "stopped",
+            Open::Known(WorkloadCondition::Removing) => "being removed",
+            Open::Unknown(text) => text,
         };
         let version = row.value.version;
         let healthy = status.healthy;
@@ -120,16 +121,17 @@ pub fn instances(cx: &Context, view: &View, name: &str, of: Option<&str>) -> Res
     for row in rows.iter().filter(|row| of.is_none_or(|tenant| tenant == row.value.tenant)) {
         let shown = responses::instance(cx, view, &row.value, 0)?;
         let phase = match shown.status.condition() {
-            InstancePhase::Pending => "is pending",
-            InstancePhase::Starting => "is starting",
-            InstancePhase::Healthy => "is healthy",
-            InstancePhase::Unhealthy => "is unhealthy",
-            InstancePhase::Stopping => "is stopping",
-            InstancePhase::Exited => "has exited",
-            InstancePhase::Failed => "has failed",
-            InstancePhase::CrashLoop => "is in a crash loop",
-            InstancePhase::Stopped => "is stopped",
-            InstancePhase::Lost => "is lost",
+            Open::Known(InstancePhase::Pending) => "is pending",
+            Open::Known(InstancePhase::Starting) => "is starting",
+            Open::Known(InstancePhase::Healthy) => "is healthy",
+            Open::Known(InstancePhase::Unhealthy) => "is unhealthy",
+            Open::Known(InstancePhase::Stopping) => "is stopping",
+            Open::Known(InstancePhase::Exited) => "has exited",
+            Open::Known(InstancePhase::Failed) => "has failed",
+            Open::Known(InstancePhase::CrashLoop) => "is in a crash loop",
+            Open::Known(InstancePhase::Stopped) => "is stopped",
+            Open::Known(InstancePhase::Lost) => "is lost",
+            Open::Unknown(text) => text,
         };
         let state = match shown.node_name.as_str() {
             "" => phase.to_owned(),

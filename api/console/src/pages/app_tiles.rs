@@ -113,7 +113,7 @@ pub(super) fn commit(commit: Option<&Commit>) -> Markup {
 /// An app's volumes, without copies and standbys. What a scale-down has left counts only if there is nothing else.
 pub(super) fn data_volumes(all: &[VolumeStatus]) -> Vec<&VolumeStatus> {
     let is_in_use = |volume: &VolumeStatus| {
-        matches!(volume.phase, VolumePhase::Attached | VolumePhase::Unavailable)
+        matches!(volume.phase.known(), Some(VolumePhase::Attached | VolumePhase::Unavailable))
             || volume.next_backup_at.is_some()
     };
     let mut data = Vec::from_iter(all.iter().filter(|volume| !is_aside(&volume.name)));

@@ -145,8 +145,8 @@ async fn plan(visit: &Visit, mut input: Value, base: &str, is_alone: bool) -> Fe
     let (body, refusal) = consent::plan(visit, APPLY_WORKLOAD.id, &input).await?;
     let planned = typed::read(APPLY_WORKLOAD, &body)?;
     let tenant = planned.workload.tenant.as_str();
-    let current = match planned.change {
-        Change::Created => None,
+    let current = match planned.change.known() {
+        Some(Change::Created) => None,
         _ => Some(visit.query(GET_WORKLOAD, &workload::named(&name, tenant)).await?),
     };
 

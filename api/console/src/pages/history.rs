@@ -279,7 +279,12 @@ mod tests {
         let lines = vec!["\u{1b}[1;31m<b>panic\u{1b}[0m".to_owned()];
         let entries = [
             Entry { text: "Deployed.".into(), ..Entry::default() },
-            Entry { level: Level::Error, text: "web-1 exited.".into(), lines, ..Entry::default() },
+            Entry {
+                level: Level::Error.into(),
+                text: "web-1 exited.".into(),
+                lines,
+                ..Entry::default()
+            },
         ];
         let body = json!({
             "kind": "workload", "name": "web", "tenant": "", "summary": "", "shortages": [], "since": "",

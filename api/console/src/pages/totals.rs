@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use futures::FutureExt as _;
 use maud::{Markup, html};
 use palisade_contract::{
+    Open,
     endpoint::{Endpoint, Page},
     node::{NodePhase, Wanted},
 };
@@ -73,7 +74,7 @@ pub(super) struct Trouble {
 pub(super) struct Related {
     pub name: String,
     pub tenant: String,
-    pub condition: WorkloadCondition,
+    pub condition: Open<WorkloadCondition>,
     pub requires: Vec<RequiresValue>,
     pub provides: Vec<String>,
 }
@@ -100,8 +101,8 @@ impl Totals {
         let node = found.node;
         let state = format::word(&node.status.phase);
         self.count_as(state.clone());
-        match node.status.phase {
-            NodePhase::Lost | NodePhase::Unhealthy => {
+        match node.status.phase.known() {
+            Some(NodePhase::Lost | NodePhase::Unhealthy) => {
                 self.attend(Trouble {
                     name: node.name,
                     tenant: node.tenant,
@@ -109,7 +110,7 @@ impl Totals {
                     message: node.status.message,
                 });
             }
-            NodePhase::Retired => {}
+            Some(NodePhase::Retired) => {}
             _ => self.reserved.add_reservations(&node),
         }
     }
@@ -127,9 +128,11 @@ impl Totals {
             self.healthy += u64::from(status.healthy.min(status.desired));
         }
 
-        let is_impaired =
-            matches!(condition, WorkloadCondition::Degraded | WorkloadCondition::CrashLoop);
-        let state = match status.rollout.map(|rollout| rollout.state) {
+        let is_impaired = matches!(
+            condition.known(),
+            Some(WorkloadCondition::Degraded | WorkloadCondition::CrashLoop)
+        );
+        let state = match status.rollout.and_then(|rollout| rollout.state.known()) {
             _ if is_wanted && status.phase != Phase::Stopped && status.healthy == 0 => {
                 Some(DOWN.to_owned())
             }
@@ -207,7 +210,12 @@ mod tests {
     fn a_rollout_does_not_hide_workloads_that_are_down() {
         let mut totals = Totals::default();
         let mut add = |name: &str, wanted: &str, phase: Phase, healthy: u32, desired: u32| {
-            let status = WorkloadStatus { phase, healthy, desired, ..WorkloadStatus::default() };
+            let status = WorkloadStatus {
+                phase: phase.into(),
+                healthy,
+                desired,
+                ..WorkloadStatus::default()
+            };
             totals.add_workload(samples::workload(name, wanted, &status));
         };
         for _ in 0..ATTENTION_MAX {

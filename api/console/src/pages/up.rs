@@ -297,9 +297,9 @@ pub(super) fn member_warnings(members: &[MemberChange]) -> Markup {
 }
 
 pub(super) fn summary(member: &MemberChange) -> Markup {
-    let tone = match member.change {
-        Change::Removed => "warn",
-        Change::Unchanged | Change::Kept => "idle",
+    let tone = match member.change.known() {
+        Some(Change::Removed) => "warn",
+        Some(Change::Unchanged | Change::Kept) => "idle",
         _ => "busy",
     };
     html! { td.name { (member.service) } td { (format::word(&member.kind)) } td { (badge(tone, &format::word(&member.change))) } }

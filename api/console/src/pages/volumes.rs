@@ -91,7 +91,7 @@ fn row(visit: &Visit, volume: &VolumeStatus) -> Markup {
             (prose(&abridged(&volume.message, 160)))
             @if let Some(job) = &volume.job { " " a href=(url(&["jobs", job], &[("tenant", tenant)])) { "Show the job" } }
         }
-        td { @if matches!(volume.phase, VolumePhase::Detached | VolumePhase::Found) { (delete) } }
+        td { @if matches!(volume.phase.known(), Some(VolumePhase::Detached | VolumePhase::Found)) { (delete) } }
     }
 }
 

@@ -72,7 +72,7 @@ fn actions(visit: &Visit, workload: &WorkloadResponse) -> Markup {
     }
 
     let name = workload.name.as_str();
-    let rollout = workload.status.rollout.as_ref().map(|rollout| rollout.state);
+    let rollout = workload.status.rollout.as_ref().and_then(|rollout| rollout.state.known());
     let input = json!(named(name, &workload.tenant));
     let action = |label, method| visit.action(label, method, input.clone());
     let count = html! {
@@ -115,8 +115,8 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
     let needs_attention =
         condition == WorkloadCondition::CrashLoop || !status.replaced_secrets.is_empty();
     let message = if needs_attention { &status.message } else { &verdict.message };
-    let message_tone = match condition {
-        WorkloadCondition::Running
+    let message_tone = match condition.known() {
+        Some(WorkloadCondition::Running)
             if needs_attention || verdict.state == verdict::State::Waiting =>
         {
             "warn"

@@ -29,7 +29,7 @@ fn apply_button(visit: &Visit) -> Markup {
 /// The condition, and the state of a rollout that has stopped.
 pub(super) fn badges(workload: &WorkloadResponse) -> Markup {
     use RolloutState::{AwaitingPromotion, Blocked, Halted, Paused};
-    let rollout = workload.status.rollout.as_ref().map(|rollout| rollout.state);
+    let rollout = workload.status.rollout.as_ref().and_then(|rollout| rollout.state.known());
     html! {
         (status_of(&workload.status.condition()))
         @if let Some(state @ (Halted | Blocked | Paused | AwaitingPromotion)) = rollout { " " (status_of(&state)) }

@@ -15,7 +15,12 @@ fn record<T: DeserializeOwned>(mut base: Value, changes: Value) -> T {
 }
 
 pub(crate) fn deploy(version: u64, state: State, created_at: &str) -> DeployRecord {
-    DeployRecord { version, state, created_at: created_at.to_owned(), ..DeployRecord::default() }
+    DeployRecord {
+        version,
+        state: state.into(),
+        created_at: created_at.to_owned(),
+        ..DeployRecord::default()
+    }
 }
 
 pub(crate) fn member(service: &str, healthy: u32) -> MemberRecord {

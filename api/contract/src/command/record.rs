@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::{Command, CommandResult, CommandState};
 use crate::{
+    Open,
     context::Context,
     error::Result,
     id::{CommandId, NodeId},
@@ -36,7 +37,7 @@ pub struct CommandRecord {
     /// The approval batch that contains the command.
     pub batch: Option<String>,
     /// The current state.
-    pub state: CommandState,
+    pub state: Open<CommandState>,
     /// The caller who sent the command. Empty if a reconciler sent it.
     pub created_by: String,
     /// Creation time.
@@ -93,7 +94,7 @@ impl CommandRecord {
             key: row.key.clone(),
             payload: row.payload.clone(),
             batch: row.batch.clone(),
-            state: row.state,
+            state: row.state.into(),
             created_by: row.created_by.clone(),
             created_at: rfc3339(row.created_at_ms),
             not_after: rfc3339(row.created_at_ms.saturating_add(row.not_after_ms)),

@@ -139,7 +139,7 @@ fn limits(clone: &CloneRecord) -> Vec<(Lifted, &'static str)> {
         (Lifted::Routes, "a password on its routes"),
         (Lifted::Ports, "no published ports"),
     ];
-    all.retain(|(permit, _)| !clone.permits.contains(permit));
+    all.retain(|(permit, _)| !clone.permits.contains(&(*permit).into()));
     all
 }
 
@@ -158,7 +158,7 @@ pub(super) async fn say_limits(client: &Client, target: &Target) -> Outcome {
     let Some(clone) = &app.clone else { return Ok(()) };
 
     let has_routes = !app.urls.is_empty();
-    if has_routes || clone.permits.contains(&Lifted::Ports) {
+    if has_routes || clone.permits.contains(&Lifted::Ports.into()) {
         let source = printable(app.copy_of.as_deref().unwrap_or_default());
         output::say(format!(
             "note: if the app keeps its own address in its data, the clone's links and redirects lead to {source}"

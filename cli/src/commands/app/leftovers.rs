@@ -2,6 +2,7 @@
 
 use palisade_apps::api::{AppLeftoverKind, AppLeftovers, FIND_LEFTOVERS, FindLeftovers};
 use palisade_client::Client;
+use palisade_contract::Open;
 
 use super::{responses::printable, target::Target};
 use crate::output::{self, Outcome};
@@ -21,15 +22,15 @@ pub(in crate::commands) async fn find(
 
 /// Warns of the data that a script could take for an app's. It never fails the command.
 pub(super) async fn warn_of_data(client: &Client, target: &Target) {
-    warn(client, target, |kind| !matches!(kind, AppLeftoverKind::OldContainers)).await;
+    warn(client, target, |kind| kind != AppLeftoverKind::OldContainers).await;
 }
 
 /// Warns of the containers that a take-over has stopped. They matter only to someone who removes the app.
 pub(super) async fn warn_of_containers(client: &Client, target: &Target) {
-    warn(client, target, |kind| matches!(kind, AppLeftoverKind::OldContainers)).await;
+    warn(client, target, |kind| kind == AppLeftoverKind::OldContainers).await;
 }
 
-async fn warn(client: &Client, target: &Target, is_wanted: fn(&AppLeftoverKind) -> bool) {
+async fn warn(client: &Client, target: &Target, is_wanted: fn(Open<AppLeftoverKind>) -> bool) {
     let request =
         FindLeftovers { app: Some(target.name.clone()), tenant: target.whose.tenant.clone() };
     let found = match find(client, &request).await {
@@ -41,7 +42,7 @@ async fn warn(client: &Client, target: &Target, is_wanted: fn(&AppLeftoverKind) 
             );
         }
     };
-    for leftover in found.items.iter().filter(|leftover| is_wanted(&leftover.kind)) {
+    for leftover in found.items.iter().filter(|leftover| is_wanted(leftover.kind)) {
         output::warn(
             output::Harmless,
             format!("{}; {}", printable(&leftover.message), printable(&leftover.hint)),

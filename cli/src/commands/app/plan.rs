@@ -1,6 +1,7 @@
 //! Prints what a deploy changes, from the response of `up`, `rollback` or `down`.
 
 use palisade_apps::api::MemberChange;
+use palisade_contract::Open;
 use palisade_workloads::api::WarningCode;
 
 use super::responses::{Change, Plan, printable};
@@ -40,6 +41,15 @@ pub(super) fn render(plan: &Plan, detail: Detail) -> String {
     };
 
     let mut page = String::new();
+    // A change of a later release may destroy something, so it is shown with the removals.
+    for member in &plan.members {
+        if let Open::Unknown(verb) = member.change
+            && !matches!(detail, Detail::Others)
+        {
+            let (kind, name) = (output::word(&member.kind), printable(&member.name));
+            page.push_str(&format!("{verb:<6}  {kind}/{name}\n"));
+        }
+    }
     for (change, verb) in changes {
         for member in plan.members.iter().filter(|member| member.change == *change) {
             let (kind, name) = (output::word(&member.kind), printable(&member.name));
@@ -119,6 +129,13 @@ mod tests {
     #[test]
     fn an_ordinary_update_has_no_warning() {
         assert!(shown(&update(&json!({"code": "discardsFiles"}))).is_empty());
+    }
+
+    #[test]
+    fn a_change_of_a_later_release_is_listed_as_it_was_sent() {
+        let member = json!({"kind": "queue", "name": "shop-mail", "change": "archived"});
+        let plan = Plan::sample(json!({"members": [member]}));
+        assert_eq!(render(&plan, Detail::Removals), "archived  queue/shop-mail\n");
     }
 
     #[test]

@@ -419,7 +419,7 @@ async fn replaced(
     let mut replaced = instances(client, name, whose).await?;
     if operation != Operation::Restart {
         replaced.retain(|instance| {
-            matches!(instance.status.phase, Failed | CrashLoop | Exited | Stopped)
+            matches!(instance.status.phase.known(), Some(Failed | CrashLoop | Exited | Stopped))
         });
     }
     Ok(replaced)

@@ -291,7 +291,7 @@ fn expiry(app: &AppRecord) -> Option<&str> {
 fn listed(record: &Value) -> AppRecord {
     AppRecord::new(record.clone()).unwrap_or_else(|failure| {
         let mut app = AppRecord::absent(output::name_or_id(record).to_owned(), None);
-        app.record.state = api::AppState::Degraded;
+        app.record.state = api::AppState::Degraded.into();
         app.record.message = failure.detail;
         app
     })

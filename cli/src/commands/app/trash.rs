@@ -26,7 +26,9 @@ pub(super) async fn undelete_command(client: &Client, target: &Target) -> Option
     let mut own = Vec::from_iter(all.iter().filter(|volume| volume.tenant == *tenant));
     own.sort_by_key(|volume| volume.id.clone());
     let mut newest = BTreeMap::from_iter(own.into_iter().map(|volume| (&volume.name, volume)));
-    newest.retain(|_, volume| matches!(volume.phase, VolumePhase::Deleted | VolumePhase::Deleting));
+    newest.retain(|_, volume| {
+        matches!(volume.phase.known(), Some(VolumePhase::Deleted | VolumePhase::Deleting))
+    });
     if newest.is_empty() {
         return None;
     }

@@ -137,7 +137,9 @@ impl Diff {
 
         let plan = request::preview(&client, &project, &missing).await?;
         Report::Data.preview_with(session, &plan, self.disclosure)?;
-        if self.exit_code && !matches!(plan.change, Change::Started | Change::Unchanged) {
+        if self.exit_code
+            && !matches!(plan.change.known(), Some(Change::Started | Change::Unchanged))
+        {
             let detail = format!("app {} differs from its files", project.target.name);
             return Err(Failure::new(Exit::Error, detail));
         }

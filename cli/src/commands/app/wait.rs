@@ -117,15 +117,16 @@ fn prospect(plan: &Plan) -> String {
             snapshot.id
         );
     }
-    let would = match (plan.change, plan.rollback_to) {
-        (Change::Unchanged, Some(to)) => return format!("is unchanged since version {to}"),
+    let would = match (plan.change.known(), plan.rollback_to) {
+        (Some(Change::Unchanged), Some(to)) => return format!("is unchanged since version {to}"),
         (_, Some(to)) => return format!("would be rolled back to version {to}"),
-        (Change::Unchanged, _) => "is unchanged",
-        (Change::Started, _) => "is unchanged, and what is down would be started",
-        (Change::Created, _) => "would be created",
-        (Change::Removed, _) => "would be removed",
-        (Change::Running, _) => "is already being deployed from these files",
-        _ => "would be updated",
+        (Some(Change::Unchanged), _) => "is unchanged",
+        (Some(Change::Started), _) => "is unchanged, and what is down would be started",
+        (Some(Change::Created), _) => "would be created",
+        (Some(Change::Removed), _) => "would be removed",
+        (Some(Change::Running), _) => "is already being deployed from these files",
+        (Some(_), _) => "would be updated",
+        (None, _) => return format!("would be {}", output::word(&plan.change)),
     };
     would.to_owned()
 }

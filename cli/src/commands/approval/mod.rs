@@ -152,9 +152,9 @@ async fn approve(session: &Session, mut vote: Approve, dry_run: bool) -> Outcome
 
     let request = Request::new(APPROVE, &vote)?.with(|call| call.dry_run(dry_run));
     let approved = client.request(request).await?;
-    let done = match approved.record.state {
-        State::Released => "approved and released",
-        State::Failed => "approved, but the operation failed",
+    let done = match approved.record.state.known() {
+        Some(State::Released) => "approved and released",
+        Some(State::Failed) => "approved, but the operation failed",
         _ => "approved",
     };
     print_change::<Approvals>(session, &approved.body, &approval, done, dry_run)?;
@@ -211,14 +211,16 @@ async fn await_release(session: &Session, request: &OneApproval) -> Outcome {
 
 /// The outcome of a request, or `None` while it is pending.
 fn end_of(record: &ApprovalRecord) -> Option<Outcome> {
-    let (exit, hint) = match record.state {
-        State::Released => return Some(Ok(())),
-        State::Held => return None,
-        State::Rejected => (Exit::Denied, "contact the person who rejected it"),
-        State::Expired => (Exit::TimedOut, "run the command again to create a new request"),
-        State::Withdrawn | State::Failed => {
+    let (exit, hint) = match record.state.known() {
+        Some(State::Released) => return Some(Ok(())),
+        Some(State::Held) => return None,
+        Some(State::Rejected) => (Exit::Denied, "contact the person who rejected it"),
+        Some(State::Expired) => (Exit::TimedOut, "run the command again to create a new request"),
+        Some(State::Withdrawn | State::Failed) => {
             (Exit::Conflict, "run the command again to create a new request")
         }
+        None if record.ended.is_none() => return None,
+        None => (Exit::Error, "upgrade the CLI, which does not know this state"),
     };
     let (id, state) = (&record.id, word(&record.state));
     let ended = record.ended.iter();

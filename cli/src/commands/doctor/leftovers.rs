@@ -24,7 +24,7 @@ pub(super) async fn findings(client: &Client) -> Vec<Found> {
             Err(failure) => return vec![unknown(format!(": {}", failure.detail))],
         };
 
-    let data = items.iter().filter(|leftover| !matches!(leftover.kind, Kind::OldContainers));
+    let data = items.iter().filter(|leftover| leftover.kind != Kind::OldContainers);
     let mut found = Vec::from_iter(
         data.map(|leftover| finding(CHECK, Severity::Warning, &leftover.message, &leftover.hint)),
     );

@@ -300,6 +300,13 @@ mod tests {
     }
 
     #[test]
+    fn a_state_of_a_later_release_is_shown_and_is_no_success() {
+        let job: JobRecord = sample(json!({"state": "timedOut", "finishedAt": "now"}));
+        assert_eq!(job.shown_state(), "timedOut");
+        assert_ne!(job.state, palisade_jobs::JobState::Done);
+    }
+
+    #[test]
     fn a_sweep_that_has_started_is_running() {
         let mut sweep: StepRecord = sample(json!({"kind": "batch.join", "state": "queued"}));
         assert_eq!(sweep.shown_state(), "queued");

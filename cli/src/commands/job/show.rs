@@ -60,7 +60,7 @@ pub(super) async fn print(
     for sweep in job.sweeps.iter().filter(|sweep| sweep.copies.failed > 0) {
         let own = page.items.iter_mut().find(|step| step.name == sweep.step);
         if let Some(step) = own.filter(|step| step.state == JobState::Cancelled) {
-            step.state = JobState::Failed;
+            step.state = JobState::Failed.into();
         }
     }
     output::data(format!("{}\n", head(&job)).as_bytes())?;

@@ -322,7 +322,7 @@ async fn is_instance_finished(client: &Client, instance: &InstanceResponse) -> b
 }
 
 fn has_ended(instance: &InstanceResponse) -> bool {
-    matches!(instance.status.phase, InstancePhase::Exited | InstancePhase::Stopped)
+    matches!(instance.status.phase.known(), Some(InstancePhase::Exited | InstancePhase::Stopped))
 }
 
 fn has_failed_for_good(instance: &InstanceResponse, workload: &WorkloadResponse) -> bool {

@@ -146,9 +146,9 @@ fn deploys(app: &AppRecord) -> impl Iterator<Item = &DeployRecord> {
 }
 
 fn has_failed(app: &AppRecord) -> bool {
-    deploys(app)
-        .next()
-        .is_some_and(|deploy| matches!(deploy.state, DeployState::Failed | DeployState::Cancelled))
+    deploys(app).next().is_some_and(|deploy| {
+        matches!(deploy.state.known(), Some(DeployState::Failed | DeployState::Cancelled))
+    })
 }
 
 fn read(document: &mut Value) -> BTreeMap<String, Contents> {

@@ -4,6 +4,7 @@ use futures::StreamExt;
 use palisade_apps::api::State;
 use palisade_batch::api::GET_SCHEDULE;
 use palisade_client::{BASE, Call, Client, Request, segment, typed};
+use palisade_contract::Open;
 use palisade_history::api::{Entry, Level};
 use palisade_jobs::api::{GET_JOB, JobState, LIST_STEPS, ListSteps, OneJob, Selection};
 use palisade_node_config::volume_names::is_aside;
@@ -32,7 +33,7 @@ struct Run<'a> {
     /// What a sentence calls it.
     subject: String,
     job: &'a str,
-    state: JobState,
+    state: Open<JobState>,
     message: &'a str,
     at: &'a str,
 }
@@ -40,17 +41,18 @@ struct Run<'a> {
 impl Run<'_> {
     fn event(self) -> Event {
         let (level, how) = match self.state {
-            JobState::Failed => (Level::Error, "failed"),
-            JobState::Cancelled => (Level::Warning, "was cancelled"),
-            JobState::Done => (Level::Info, "succeeded"),
-            _ => (Level::Info, "has not finished"),
+            Open::Known(JobState::Failed) => (Level::Error, "failed"),
+            Open::Known(JobState::Cancelled) => (Level::Warning, "was cancelled"),
+            Open::Known(JobState::Done) => (Level::Info, "succeeded"),
+            Open::Known(_) => (Level::Info, "has not finished"),
+            Open::Unknown(text) => (Level::Warning, text),
         };
         let text =
             with_message(&format!("{} ({}) {how}", self.subject, shown(self.job)), self.message);
         let entry = Entry {
             at: self.at.to_owned(),
             count: 1,
-            level,
+            level: level.into(),
             kind: "job".to_owned(),
             text,
             ..Entry::default()
@@ -60,8 +62,8 @@ impl Run<'_> {
 }
 
 /// A pipeline with a failed step has not failed while it is shown as running.
-fn outcome(state: JobState, shown_state: &str) -> JobState {
-    if word(&state) == shown_state { state } else { JobState::Running }
+fn outcome(state: Open<JobState>, shown_state: &str) -> Open<JobState> {
+    if word(&state) == shown_state { state } else { JobState::Running.into() }
 }
 
 fn timeline(
@@ -93,12 +95,12 @@ pub(super) fn of_app(app: &AppRecord) -> Timeline {
                 shown(&deploy.created_by)
             ),
             job: &deploy.job,
-            state: match deploy.state {
+            state: deploy.state.map(|state| match state {
                 State::Running => JobState::Running,
                 State::Done => JobState::Done,
                 State::Failed => JobState::Failed,
                 State::Cancelled => JobState::Cancelled,
-            },
+            }),
             message: &deploy.message,
             at: deploy.finished_at.as_ref().unwrap_or(&deploy.created_at),
         };

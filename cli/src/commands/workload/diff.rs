@@ -100,10 +100,11 @@ impl Compared {
 fn page(found: &[Compared], disclosure: Disclosure) -> String {
     let mut page = String::new();
     for Compared { after, differences } in found {
-        let would = match after.change {
-            Change::Created => "would be created",
-            Change::Updated => "would be changed",
-            Change::Unchanged => "is unchanged",
+        let would = match after.change.known() {
+            Some(Change::Created) => "would be created",
+            Some(Change::Updated) => "would be changed",
+            Some(Change::Unchanged) => "is unchanged",
+            None => &format!("would be {}", output::word(&after.change)),
         };
         page.push_str(&format!("workload/{} {would}\n", after.workload.name));
         for field in differences {

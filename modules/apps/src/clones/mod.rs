@@ -19,6 +19,7 @@ pub mod volumes;
 
 use std::collections::BTreeSet;
 
+use palisade_contract::Open;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -115,11 +116,12 @@ pub struct CloneRecord {
     /// The id of the snapshot of the app in `copyOf`.
     pub snapshot: String,
     /// The limits that are lifted.
-    pub permits: Permits,
+    pub permits: BTreeSet<Open<Permit>>,
 }
 
 impl From<&Cloned> for CloneRecord {
     fn from(cloned: &Cloned) -> Self {
-        Self { snapshot: cloned.snapshot.clone(), permits: cloned.permits.clone() }
+        let permits = cloned.permits.iter().copied().map(Open::Known).collect();
+        Self { snapshot: cloned.snapshot.clone(), permits }
     }
 }

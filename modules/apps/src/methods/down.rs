@@ -68,8 +68,8 @@ pub(crate) fn down(cx: &MethodContext, tx: &mut Tx, input: RemoveApp) -> Result<
         name: app,
         tenant,
         version: row.version,
-        network: latest.network,
-        change: Change::Unchanged,
+        network: latest.network.into(),
+        change: Change::Unchanged.into(),
         job: None,
         approvals: 0,
         members,
@@ -78,7 +78,7 @@ pub(crate) fn down(cx: &MethodContext, tx: &mut Tx, input: RemoveApp) -> Result<
         snapshot: None,
     };
     if latest.cause == Cause::Down && is_open && latest.removes_volumes == with_volumes {
-        return Ok(Changed { change: Change::Running, job: Some(latest.job), ..changed });
+        return Ok(Changed { change: Change::Running.into(), job: Some(latest.job), ..changed });
     }
     if latest.cause == Cause::Down
         && progress.state == State::Done
@@ -106,7 +106,7 @@ pub(crate) fn down(cx: &MethodContext, tx: &mut Tx, input: RemoveApp) -> Result<
     };
     let job = deploy::submit(cx, tx, &mut row, deploy, steps)?;
     let job = (!cx.dry_run).then_some(job);
-    Ok(Changed { version: row.version, change: Change::Removed, job, approvals, ..changed })
+    Ok(Changed { version: row.version, change: Change::Removed.into(), job, approvals, ..changed })
 }
 
 /// Cancels a deploy that is running, and returns a warning.

@@ -1,7 +1,7 @@
 //! `apps.list`, `apps.get`, `apps.document` and `apps.defaults`.
 
 use palisade_contract::{
-    Check, Code, Context, Error, MethodContext, Result, method::Records, time::rfc3339,
+    Check, Code, Context, Error, MethodContext, Open, Result, method::Records, time::rfc3339,
 };
 use palisade_jobs::Jobs;
 use palisade_state::{Tx, Versioned, View};
@@ -62,7 +62,7 @@ pub struct GetAppDocument {
 #[derive(Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AppDefaults {
     /// Where its containers would be.
-    pub network: Network,
+    pub network: Open<Network>,
     /// Whether `apps.up` takes `source`, `volumes`, `together` and `switchVolumes`. Always true.
     #[serde(rename = "takesSource")]
     pub takes_source: bool,
@@ -90,7 +90,7 @@ pub(crate) fn defaults(cx: &MethodContext, view: &View, input: ListApps) -> Resu
     let is_enabled = palisade_workloads::network::is_enabled(&cx.context, view)?;
     let can_encrypt = crate::project::vault::Vault::can_encrypt(&cx.context, view);
     Ok(AppDefaults {
-        network: if is_enabled { Network::Cluster } else { Network::Node },
+        network: Open::Known(if is_enabled { Network::Cluster } else { Network::Node }),
         // The CLI of 0.8.0 cannot read a response without these three.
         takes_source: true,
         takes_part: true,
@@ -162,7 +162,7 @@ fn deploy_record(cx: &Context, view: &View, deploy: &DeployRow) -> Result<Deploy
         cause: deploy.title(),
         untouched: deploy.scope.untouched.iter().cloned().collect(),
         job: deploy.job.clone(),
-        state: progress.state,
+        state: progress.state.into(),
         message: progress.message,
         created_by: deploy.created_by.clone(),
         token_name: None,
@@ -229,7 +229,7 @@ pub(super) fn summary(
             ));
             continue;
         };
-        if !matches!(workload.status.phase, Phase::Running | Phase::Stopped) {
+        if !matches!(workload.status.phase.known(), Some(Phase::Running | Phase::Stopped)) {
             problem.get_or_insert(format!("{service}: {}", workload.status.message));
         }
         urls.extend(workload.routes.iter().map(|route| Url {
@@ -243,13 +243,13 @@ pub(super) fn summary(
 
     let latest = row.latest(view)?;
     let deploy = deploy_record(cx, view, &latest)?;
-    let (state, message) = match (deploy.state, latest.cause, problem) {
-        (State::Running, Cause::Down, _) => (AppState::Removing, deploy.message.clone()),
-        (State::Running, ..) => (AppState::Deploying, deploy.message.clone()),
-        (State::Failed | State::Cancelled, ..) => (AppState::Failed, deploy.message.clone()),
-        (State::Done, Cause::Down, _) => (AppState::Down, "its volumes are kept".to_owned()),
-        (State::Done, _, Some(problem)) => (AppState::Degraded, problem),
-        (State::Done, _, None) => (AppState::Running, String::new()),
+    let (state, message) = match (deploy.state.known(), latest.cause, problem) {
+        (Some(State::Running), Cause::Down, _) => (AppState::Removing, deploy.message.clone()),
+        (Some(State::Running), ..) => (AppState::Deploying, deploy.message.clone()),
+        (Some(State::Done), Cause::Down, _) => (AppState::Down, "its volumes are kept".to_owned()),
+        (Some(State::Done), _, Some(problem)) => (AppState::Degraded, problem),
+        (Some(State::Done), _, None) => (AppState::Running, String::new()),
+        _ => (AppState::Failed, deploy.message.clone()),
     };
     let is_cancelled = deploy.state == State::Cancelled;
     let restored = if is_cancelled { restored(cx, view, row, &workloads)? } else { None };
@@ -259,7 +259,7 @@ pub(super) fn summary(
         name: row.name.clone(),
         tenant: row.tenant.clone(),
         version: row.version,
-        network: latest.network,
+        network: latest.network.into(),
         source: row.source.clone(),
         flags: None,
         commit: None,
@@ -267,7 +267,7 @@ pub(super) fn summary(
         preview: row.preview.as_ref().map(preview_record),
         clone: row.cloned.as_ref().map(Into::into),
         copy_of: row.original.as_ref().map(|original| original.name.clone()),
-        state,
+        state: state.into(),
         condition: None,
         restored,
         message,
@@ -308,11 +308,11 @@ fn restored(
 
     let wanted = row.document(view, last.version)?.unwrap_or_default().workloads.len();
     let is_well = workloads.len() >= wanted
-        && workloads
-            .iter()
-            .all(|workload| matches!(workload.status.phase, Phase::Running | Phase::Stopped));
+        && workloads.iter().all(|workload| {
+            matches!(workload.status.phase.known(), Some(Phase::Running | Phase::Stopped))
+        });
     let state = if is_well { AppState::Running } else { AppState::Degraded };
-    Ok(Some(Restored { version: last.version, state }))
+    Ok(Some(Restored { version: last.version, state: state.into() }))
 }
 
 /// An enum value as the API writes it.
@@ -331,7 +331,7 @@ fn member_record(
     let Member { kind, service, name, image } = member.clone();
     let (state, message) = ("missing".to_owned(), String::new());
     let mut record = MemberRecord {
-        kind,
+        kind: kind.into(),
         service,
         name,
         image,

@@ -148,11 +148,11 @@ pub(crate) fn rollback(cx: &MethodContext, tx: &mut Tx, input: RollBackApp) -> R
 
 fn unchanged(view: &View, row: AppRow, explanation: String) -> Result<Changed> {
     Ok(Changed {
-        network: row.latest(view)?.network,
+        network: row.latest(view)?.network.into(),
         name: row.name,
         tenant: row.tenant,
         version: row.version,
-        change: Change::Unchanged,
+        change: Change::Unchanged.into(),
         job: None,
         approvals: 0,
         members: Vec::new(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{
-    Check, Code, Context, Error, MethodContext, Problems, Resource, Result, abridged,
+    Check, Code, Context, Error, MethodContext, Open, Problems, Resource, Result, abridged,
     effects::{Effect, REMOVES_VOLUMES},
     time::rfc3339,
 };
@@ -40,7 +40,7 @@ const REMOVE_VOLUME: &str = "compute:volumes:remove";
 #[serde(rename_all = "camelCase")]
 pub struct AppSnapshots {
     /// Whether a deploy that may change data begins with one.
-    pub before_deploy: BeforeDeploy,
+    pub before_deploy: Open<BeforeDeploy>,
     /// Whether it takes one every hour.
     pub hourly: bool,
     /// Whether it has the setting `snapshots: instant`.
@@ -78,7 +78,7 @@ pub struct AppSnapshot {
     /// Who started its job. Empty for a schedule.
     pub created_by: String,
     /// Why it was taken.
-    pub cause: Occasion,
+    pub cause: Open<Occasion>,
     /// What its creator has noted.
     pub message: String,
     /// The number of the deploy that ran.
@@ -143,7 +143,7 @@ impl AppSnapshot {
             id: snapshot.id.clone(),
             created_at: rfc3339(snapshot.at_ms),
             created_by: display_name(cx, view, &snapshot.created_by, tenant)?,
-            cause: snapshot.occasion,
+            cause: snapshot.occasion.into(),
             message: snapshot.message.clone(),
             deploy: snapshot.deploy,
             before_deploy: snapshot.before,
@@ -279,7 +279,7 @@ fn describe(cx: &Context, view: &View, app: &AppRow) -> Result<AppSnapshots> {
     Ok(AppSnapshots {
         trash,
         rollbacks: rollbacks.map(|(deploy, snapshot)| AppRollback { deploy, snapshot }).collect(),
-        before_deploy: app.snapshots.before_deploy,
+        before_deploy: app.snapshots.before_deploy.into(),
         tests: app.verification.tests.clone(),
         hourly: app.snapshots.next_hourly_ms.is_some(),
         instant: app.has_instant_snapshots(),

@@ -161,10 +161,10 @@ fn has_taken_over(step: &Step<'_>, tx: &Tx, facts: &Facts, verdict: &Verdict) ->
 /// Whether its own program has run, and its hooks have succeeded. Agents also report an exit for a start that failed.
 fn has_started(tx: &Tx, instance: &InstanceRecord) -> Result<bool> {
     let status = &instance.status;
-    Ok(match status.phase {
-        InstancePhase::Starting => status.pid.is_some() && status.code != HOOK_RUNNING,
-        InstancePhase::Healthy | InstancePhase::Unhealthy | InstancePhase::Exited => true,
-        InstancePhase::Failed | InstancePhase::CrashLoop => {
+    Ok(match status.phase.known() {
+        Some(InstancePhase::Starting) => status.pid.is_some() && status.code != HOOK_RUNNING,
+        Some(InstancePhase::Healthy | InstancePhase::Unhealthy | InstancePhase::Exited) => true,
+        Some(InstancePhase::Failed | InstancePhase::CrashLoop) => {
             status.last_exit.is_some()
                 && PROGRAM_ENDED.contains(&status.code.as_str())
                 && !apps::awaits_init_task(tx.view(), &instance.id)?

@@ -1,7 +1,7 @@
 //! The runs of a schedule: how they may overlap, and how they ended.
 
 use palisade_contract::{
-    Code, Context, Error, Finding, MethodContext, Resource, Result, Severity,
+    Code, Context, Error, Finding, MethodContext, Open, Resource, Result, Severity,
     cause::{Cause, Source},
     time::rfc3339,
 };
@@ -27,7 +27,7 @@ pub struct RunRecord {
     /// The ID of its job.
     pub job: String,
     /// The state of its job.
-    pub state: JobState,
+    pub state: Open<JobState>,
     /// Since when it has done nothing but wait for a node. Absent unless it does so now.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waiting_since: Option<String>,
@@ -47,7 +47,7 @@ impl RunRecord {
     #[must_use]
     pub fn shown_state(&self) -> &'static str {
         let continues = self.state == JobState::Failed && self.finished_at.is_none();
-        self.state.shown(continues, self.waiting_since.is_some())
+        JobState::shown(self.state, continues, self.waiting_since.is_some())
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{
-    Check, Code, Error, Method, MethodContext, Result, Verb,
+    Check, Code, Error, Method, MethodContext, Open, Result, Verb,
     method::Records,
     ports::Misfit,
     removal::{Removable, refuse_if_needed},
@@ -43,7 +43,7 @@ pub struct PoolRecord {
     /// The kind of machine.
     pub class: String,
     /// Who may run in it.
-    pub sharing: Sharing,
+    pub sharing: Open<Sharing>,
     /// Its policy.
     pub policy: Policy,
     /// The number of nodes.
@@ -157,7 +157,7 @@ pub struct PendingRequests {
     /// The place of the oldest in the pool's queue, from 1. Null if no node can take them.
     pub position: Option<u64>,
     /// The rule by which another request is ahead of them. Null if none is.
-    pub rule: Option<Rule>,
+    pub rule: Option<Open<Rule>>,
     /// Whether no node would take them, even if it were in service and empty.
     #[serde(default)]
     pub never_fits: bool,
@@ -234,7 +234,7 @@ fn record(
         name,
         owner,
         class,
-        sharing,
+        sharing: sharing.into(),
         policy,
         nodes,
         capacity,
@@ -319,7 +319,7 @@ fn pending<'a>(
             since: rfc3339(one.since_ms),
             waits_for_capacity: one.waits_for_capacity,
             position: standing.filter(|one| !one.never_fits).map(|one| one.position),
-            rule: standing.and_then(|one| one.rule),
+            rule: standing.and_then(|one| one.rule).map(Open::Known),
             never_fits: standing.is_some_and(|one| one.never_fits),
             share: own.map(|own| own.share),
             weight: own.map(|own| own.weight),

@@ -173,7 +173,7 @@ impl Group {
             at: rfc3339(last.at_ms),
             count: count as u64,
             first_at: first_ms.map(rfc3339),
-            level: last.level,
+            level: last.level.into(),
             kind: last.kind.clone(),
             text,
             instance: named(&last.instance),

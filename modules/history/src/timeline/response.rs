@@ -1,5 +1,6 @@
 //! The response of `GET /timeline`.
 
+use palisade_contract::Open;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +32,7 @@ impl Kind {
 #[serde(rename_all = "camelCase")]
 pub struct Timeline {
     /// What it is.
-    pub kind: Kind,
+    pub kind: Open<Kind>,
     /// Its name.
     pub name: String,
     /// Its tenant.
@@ -81,7 +82,7 @@ pub struct Entry {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first_at: Option<String>,
     /// How much attention it deserves.
-    pub level: Level,
+    pub level: Open<Level>,
     /// The kind of its event, such as `workload.updated`, or `instance.exited` for an exit that a node reported.
     pub kind: String,
     /// What happened, in complete sentences.

@@ -1,6 +1,6 @@
 //! Where each public address is, what is wrong with it, and what must wait for it.
 
-use palisade_contract::{Context, Result};
+use palisade_contract::{Context, Open, Result};
 use palisade_inventory::NodeQuestions;
 use palisade_state::View;
 use schemars::JsonSchema;
@@ -25,7 +25,7 @@ pub struct IngressAddress {
     /// The name of the node that has it. Empty if none has.
     pub node: String,
     /// Whether it is where it should be.
-    pub state: IngressAddressState,
+    pub state: Open<IngressAddressState>,
     /// How many other nodes could take it.
     pub standbys: usize,
     /// What is wrong with it, or with a node that should be able to take it.
@@ -92,7 +92,7 @@ pub(crate) fn of(cx: &Context, view: &View, row: &AddressRow) -> Result<IngressA
         method: method.to_owned(),
         provider: row.provider.clone(),
         node: holder.map(|holder| holder.node.name.clone()).unwrap_or_default(),
-        state,
+        state: state.into(),
         standbys: able.iter().filter(|candidate| !is_active(candidate)).count(),
         problem: problems.join("; "),
     })

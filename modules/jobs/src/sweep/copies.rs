@@ -117,7 +117,8 @@ impl<'a> Copies<'a> {
         }
         let mut record = of_attempts(sweep, index, attempts);
         if record.finished_at.is_none() && sweep.finished_at.is_some() {
-            (record.state, record.finished_at) = (JobState::Cancelled, sweep.finished_at.clone());
+            (record.state, record.finished_at) =
+                (JobState::Cancelled.into(), sweep.finished_at.clone());
         } else if let Some((process, task)) = self.under_way(index) {
             show_runner(&mut record, process);
             record.attempts = task.attempt as usize;
@@ -145,7 +146,7 @@ fn tasks_of(process: &Process) -> &[Task] {
 }
 
 fn show_runner(record: &mut StepRecord, process: &Process) {
-    (record.state, record.message) = (JobState::Running, process.describe());
+    (record.state, record.message) = (JobState::Running.into(), process.describe());
     let since = process.runner.as_ref().map(|runner| rfc3339(runner.since_ms));
     record.started_at = record.started_at.take().or(since);
 }
@@ -154,7 +155,7 @@ fn show_runner(record: &mut StepRecord, process: &Process) {
 fn of_attempts(sweep: &StepRecord, index: u32, attempts: &[Attempt]) -> StepRecord {
     let mut record = StepRecord {
         name: format!("{}.{index}", sweep.name),
-        state: JobState::Queued,
+        state: JobState::Queued.into(),
         output: BTreeMap::new(),
         started_at: attempts.first().map(|first| rfc3339(first.ms.0)),
         finished_at: None,
@@ -170,7 +171,7 @@ fn of_attempts(sweep: &StepRecord, index: u32, attempts: &[Attempt]) -> StepReco
     (record.attempts, record.logs) = (*number as usize, *number as usize);
     record.node = origin.as_ref().map(|origin| origin.2.clone());
     record.output.insert("exitCode".to_owned(), ending.exit_code.into());
-    (record.state, record.message) = match ending.verdict {
+    let (state, message) = match ending.verdict {
         Verdict::Done => {
             (JobState::Done, format!("succeeded on {}", record.node.as_deref().unwrap_or_default()))
         }
@@ -179,6 +180,7 @@ fn of_attempts(sweep: &StepRecord, index: u32, attempts: &[Attempt]) -> StepReco
         Verdict::Cancelled => (JobState::Cancelled, ending.message.clone()),
         Verdict::Retried | Verdict::Interrupted => (JobState::Queued, ending.message.clone()),
     };
+    (record.state, record.message) = (state.into(), message);
     if record.state != JobState::Queued {
         record.finished_at = Some(rfc3339(ms.1));
     }

@@ -162,7 +162,7 @@ fn finish_if_ended(cx: &Context, tx: &mut Tx, machine: &str) -> Result<()> {
     if row.state != State::Running || job.as_ref().is_some_and(|job| !job.is_finished()) {
         return Ok(());
     }
-    let state = match job.as_ref().map(|job| job.state) {
+    let state = match job.as_ref().and_then(|job| job.state.known()) {
         Some(JobState::Done) => State::Done,
         Some(JobState::Cancelled) => State::Cancelled,
         _ => State::Failed,

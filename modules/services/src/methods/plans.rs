@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{
-    Check, Context, Error, Method, MethodContext, Problems, Result, Verb,
+    Check, Context, Error, Method, MethodContext, Open, Problems, Result, Verb,
     node::{InstancePhase, Node},
     node_spec,
 };
@@ -74,7 +74,7 @@ pub struct BundleInstance {
     /// `<bundle>.<name>`.
     pub name: String,
     /// What the agent last reported.
-    pub phase: InstancePhase,
+    pub phase: Open<InstancePhase>,
     /// What is wrong, if anything.
     pub message: String,
 }
@@ -90,7 +90,7 @@ pub struct PlannedCredential {
     /// Who issues it.
     pub provider: String,
     /// Its stage.
-    pub stage: Stage,
+    pub stage: Open<Stage>,
     /// What is wrong, if anything.
     pub message: String,
 }
@@ -188,7 +188,7 @@ fn credentials(view: &View, node: &Node) -> Result<Vec<PlannedCredential>> {
         user,
         provider: row.value.provider.to_string(),
         consumer: row.value.consumer,
-        stage: row.value.stage,
+        stage: row.value.stage.into(),
         message: row.value.message,
     });
     Ok(planned.collect())
@@ -228,7 +228,7 @@ fn plan(cx: &Context, view: &View, node: &Node, preview: &Preview) -> Result<Pla
         } else {
             (InstancePhase::Lost, "its node is lost".to_owned())
         };
-        BundleInstance { id: one.spec.id.key(), name: one.spec.name, phase, message }
+        BundleInstance { id: one.spec.id.key(), name: one.spec.name, phase: phase.into(), message }
     });
     let reason = |name: &String| (name.clone(), resolution.selected.get(name).cloned().flatten());
     Ok(PlanRecord {

@@ -277,8 +277,8 @@ impl Started {
             }
             return Ok(Outcome::Waiting);
         }
-        Ok(match job.state {
-            JobState::Done => Outcome::Done,
+        Ok(match job.state.known() {
+            Some(JobState::Done) => Outcome::Done,
             _ if job.error.is_empty() => Outcome::Failed("its job was cancelled".to_owned()),
             _ => Outcome::Failed(job.error),
         })

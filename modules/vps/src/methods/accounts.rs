@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use palisade_contract::{
-    Check, Code, Error, Method, MethodContext, Nothing, Result, SecretRef, Verb, Watched,
+    Check, Code, Error, Method, MethodContext, Nothing, Open, Result, SecretRef, Verb, Watched,
     method::Records,
     removal::{Removable, refuse_if_needed},
 };
@@ -68,7 +68,7 @@ pub struct ProviderAccountRecord {
     /// Its settings.
     pub spec: AccountSpec,
     /// Whether it can be used.
-    pub phase: Standing,
+    pub phase: Open<Standing>,
     /// Why the last sweep failed. Empty if it succeeded.
     pub message: String,
     /// Machines that carry Palisade's mark and have no record.
@@ -86,7 +86,14 @@ struct ProviderOffers {
 
 fn show(row: AccountRow, revision: u64) -> ProviderAccountRecord {
     let AccountRow { spec, standing: phase, message, orphans, .. } = row;
-    ProviderAccountRecord { name: spec.name.clone(), spec, phase, message, orphans, revision }
+    ProviderAccountRecord {
+        name: spec.name.clone(),
+        spec,
+        phase: phase.into(),
+        message,
+        orphans,
+        revision,
+    }
 }
 
 fn found(row: Option<Versioned<AccountRow>>, name: &str) -> Result<Versioned<AccountRow>> {

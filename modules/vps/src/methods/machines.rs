@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use palisade_contract::{
-    Check, Code, Error, Method, MethodContext, NodeId, Problems, Resource, Result, SecretRef, Verb,
-    Watched, method::Records, time::rfc3339,
+    Check, Code, Error, Method, MethodContext, NodeId, Open, Problems, Resource, Result, SecretRef,
+    Verb, Watched, method::Records, time::rfc3339,
 };
 use palisade_provider::{Offer, Power, capability};
 use palisade_state::{Tx, View};
@@ -135,7 +135,7 @@ pub struct MachineRecord {
     pub message: String,
     /// How far it is on its way to being a node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub bootstrap: Option<Stage>,
+    pub bootstrap: Option<Open<Stage>>,
     /// Its node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeId>,
@@ -193,7 +193,7 @@ pub(super) fn show(view: &View, mut row: MachineRow, revision: u64) -> Result<Ma
         addresses: external.addresses,
         reason: row.reason,
         message: row.message,
-        bootstrap: row.stage,
+        bootstrap: row.stage.map(Open::Known),
         node: row.node,
         autoscaled: row.autoscaled,
         adopted: row.adoption.is_some(),

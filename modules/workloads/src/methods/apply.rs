@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use palisade_contract::{
-    Check, Code, Context, Error, MethodContext, Problems, Result, WorkloadId, node::Wanted,
+    Check, Code, Context, Error, MethodContext, Open, Problems, Result, WorkloadId, node::Wanted,
 };
 use palisade_state::{Tx, Versioned, View, json::from_value};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
@@ -35,7 +35,7 @@ pub struct ChangeResponse {
     #[serde(flatten)]
     pub workload: WorkloadResponse,
     /// The effect of the call on the workload.
-    pub change: Change,
+    pub change: Open<Change>,
     /// The effect on the workload's instances.
     pub plan: WorkloadPlan,
 }
@@ -275,7 +275,7 @@ pub(super) fn answer(
 
     let workload =
         responses::workload_with(&cx.context, tx.view(), (after.clone(), rollout), rows, revision)?;
-    Ok(ChangeResponse { workload, change, plan })
+    Ok(ChangeResponse { workload, change: change.into(), plan })
 }
 
 /// A workload by id or name, as part of what the transaction has read.

@@ -48,7 +48,7 @@ pub(super) fn start(
     let mut response =
         want(cx, tx, &OneWorkload { workload, tenant }, Wanted::Up, VersionReason::Start)?;
     if revive && revive::instances(&cx.context, tx, &before, |_| true)? {
-        response.change = Change::Updated;
+        response.change = Change::Updated.into();
     }
     Ok(response)
 }

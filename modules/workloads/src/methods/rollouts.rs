@@ -2,7 +2,9 @@
 
 use std::slice;
 
-use palisade_contract::{Check, Code, Error, MethodContext, Problems, Result, harms::HarmKind};
+use palisade_contract::{
+    Check, Code, Error, MethodContext, Open, Problems, Result, harms::HarmKind,
+};
 use palisade_state::{Tx, Versioned, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -64,7 +66,7 @@ pub struct WorkloadVersion {
     /// What created it, such as `apply`, `scale` or `rollback to 3`.
     pub reason: String,
     /// The state of the rollout that it started, if it started one.
-    pub rollout: Option<RolloutState>,
+    pub rollout: Option<Open<RolloutState>>,
     /// Why that rollout halted, if it did.
     pub halt: Option<Halt>,
     /// The spec of this version.
@@ -90,9 +92,9 @@ pub(super) fn list_versions(
         reason: row.reason_text,
         rollout: row.rollout.as_ref().map(|rollout| match &current {
             Some(current) if current.version == version => current.state,
-            _ if rollout.complete => RolloutState::Complete,
-            _ if rollout.halt.is_some() => RolloutState::Halted,
-            _ => RolloutState::Superseded,
+            _ if rollout.complete => RolloutState::Complete.into(),
+            _ if rollout.halt.is_some() => RolloutState::Halted.into(),
+            _ => RolloutState::Superseded.into(),
         }),
         halt: row.rollout.and_then(|rollout| rollout.halt),
         spec: row.spec,

@@ -46,9 +46,9 @@ pub fn recovery(step: &Step<'_>, view: &View, name: &str, since_ms: u64) -> Resu
     let is_overdue = step.now_ms >= since_ms.saturating_add(turn_ms.saturating_mul(turns));
 
     let verdict = facts.judge_template(&facts.template(), Goal::Ready);
-    Ok(match verdict.state {
-        State::Done => Recovery::Done,
-        State::Waiting if !is_overdue => Recovery::Waiting(verdict.message),
+    Ok(match verdict.state.known() {
+        Some(State::Done) => Recovery::Done,
+        Some(State::Waiting) if !is_overdue => Recovery::Waiting(verdict.message),
         _ => Recovery::Failed(verdict.message),
     })
 }

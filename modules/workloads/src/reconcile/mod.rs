@@ -385,11 +385,12 @@ fn placed_version(plan: &ReconcilePlan, stored: &Rows, before: Option<Announced>
 /// Publishes the phase if it has changed, and tells the nodes of a start or a stop.
 fn announce(cluster: &Snapshot, tx: &mut Tx, plan: &ReconcilePlan, stored: &Rows) -> Result<()> {
     let status = status::of(cluster, &plan.workload, plan.rollout.as_ref(), plan.rows.values())?;
+    let phase = status.phase.known().ok_or_else(|| Error::internal("the phase is unknown"))?;
     let id = plan.workload.id.key();
     let is_offline = plan.workload.spec.wanted == Wanted::Offline;
     let before = ANNOUNCED.get(&cluster.view, &id)?.map(|row| row.value);
     let placed_version = Some(placed_version(plan, stored, before));
-    let now = Announced { phase: status.phase, is_offline, placed_version };
+    let now = Announced { phase, is_offline, placed_version };
     if before != Some(now) {
         tx.put(&ANNOUNCED, &id, &now)?;
     }
@@ -404,7 +405,7 @@ fn announce(cluster: &Snapshot, tx: &mut Tx, plan: &ReconcilePlan, stored: &Rows
     if before.is_some_and(|before| before.phase == now.phase) {
         return Ok(());
     }
-    let kind = match status.phase {
+    let kind = match phase {
         Phase::Pending => "workload.pending",
         Phase::Running => "workload.running",
         Phase::Degraded => "workload.degraded",

@@ -2,7 +2,7 @@
 //!
 //! A phase says what is so at this moment, and rollouts and waits decide by it. A condition also knows the last minutes.
 
-use palisade_contract::{Context, Result, node::InstancePhase};
+use palisade_contract::{Context, Open, Result, node::InstancePhase};
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -51,8 +51,8 @@ impl From<Phase> for WorkloadCondition {
 impl WorkloadStatus {
     /// Its condition, or its phase if the status has none.
     #[must_use]
-    pub fn condition(&self) -> WorkloadCondition {
-        self.condition.unwrap_or_else(|| self.phase.into())
+    pub fn condition(&self) -> Open<WorkloadCondition> {
+        self.condition.unwrap_or_else(|| self.phase.map(WorkloadCondition::from))
     }
 
     /// Adds a clause to its message.
@@ -91,7 +91,7 @@ pub(super) fn add(
     rows: &[&InstanceRow],
     status: &mut WorkloadStatus,
 ) -> Result<()> {
-    let mut condition = WorkloadCondition::from(status.phase);
+    let mut condition = status.phase.map(WorkloadCondition::from);
     if workload.is_up() {
         let now_ms = view.clock().now_ms;
         let looping =
@@ -100,7 +100,7 @@ pub(super) fn add(
         let is_waiting =
             |row: &&InstanceRow| row.is_live() && row.seen.phase == InstancePhase::CrashLoop;
         if looping.is_some() || rows.iter().any(is_waiting) {
-            condition = WorkloadCondition::CrashLoop;
+            condition = WorkloadCondition::CrashLoop.into();
         }
         // A workload that is degraded at this moment has its failure in the message already.
         if let Some((row, history)) = looping.filter(|_| status.phase != Phase::Degraded) {

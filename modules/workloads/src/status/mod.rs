@@ -14,7 +14,7 @@ pub(crate) mod responses;
 pub(crate) mod unreachable;
 
 use palisade_contract::{
-    Result,
+    Open, Result,
     node::{InstancePhase, Wanted},
     ports::Misfit,
     released_text::MisfitKind,
@@ -38,10 +38,10 @@ use crate::{
 #[serde(rename_all = "camelCase")]
 pub struct WorkloadStatus {
     /// The overall phase.
-    pub phase: Phase,
+    pub phase: Open<Phase>,
     /// What to show: the phase, or `crashLoop` while an instance keeps crashing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub condition: Option<WorkloadCondition>,
+    pub condition: Option<Open<WorkloadCondition>>,
     /// Desired number of instances.
     pub desired: u32,
     /// Current number of instances, including those being removed.
@@ -71,7 +71,7 @@ pub struct WorkloadStatus {
 impl Default for WorkloadStatus {
     fn default() -> Self {
         Self {
-            phase: Phase::Pending,
+            phase: Phase::Pending.into(),
             condition: None,
             desired: 0,
             instances: 0,
@@ -199,7 +199,7 @@ pub(crate) fn of<'a>(
     if let Some(rollout) = rollout.as_mut().filter(|rollout| rollout.state == RolloutState::Blocked)
         && is_rechecked(cluster, workload, &waiting)
     {
-        rollout.state = RolloutState::Progressing;
+        rollout.state = RolloutState::Progressing.into();
     }
 
     let up_to_date = live.iter().filter(|row| row.version >= workload.template_version).count();
@@ -207,7 +207,7 @@ pub(crate) fn of<'a>(
     let since_ms = unplaced.map(|row| row.created_at_ms).min();
     Ok(WorkloadStatus {
         pending_since: since_ms.map(palisade_contract::time::rfc3339),
-        phase,
+        phase: phase.into(),
         desired: workload.count(),
         instances: count(rows.len()),
         healthy: count(live.iter().filter(|row| row.is_serving()).count()),
@@ -244,7 +244,7 @@ fn rolling(
 ) -> Option<(Phase, String)> {
     let (version, desired) = (workload.label(rollout.version), workload.count());
     let progress = format!("{} of {desired} instances are up to date and healthy", rollout.good);
-    let message = match (rollout.state, &rollout.halt) {
+    let message = match (rollout.state.known()?, &rollout.halt) {
         (RolloutState::Complete | RolloutState::Superseded, _) => return None,
         (_, Some(halt)) => {
             let message = format!("the rollout of {version} halted: {}", halt.reason);

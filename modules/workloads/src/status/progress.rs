@@ -1,6 +1,6 @@
 //! The progress of a rollout as the API reports it.
 
-use palisade_contract::node::InstancePhase;
+use palisade_contract::{Open, node::InstancePhase};
 use palisade_instances::State;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -37,7 +37,7 @@ pub struct RolloutStatus {
     /// The version that started it.
     pub version: u64,
     /// The current state.
-    pub state: RolloutState,
+    pub state: Open<RolloutState>,
     /// Up-to-date instances that have stayed healthy for `update.minHealthy`.
     pub good: u32,
     /// Why it halted, if it did.
@@ -77,7 +77,7 @@ impl RolloutStatus {
         };
         Self {
             version: workload.template_version,
-            state,
+            state: state.into(),
             good: u32::try_from(good.count()).unwrap_or(u32::MAX),
             halt: rollout.halt.clone(),
             revert: rollout.revert.clone(),

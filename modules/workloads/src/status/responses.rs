@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, btree_map::Entry};
 
 use palisade_contract::{
-    Context, InstanceId, NodeId, Result, WorkloadId,
+    Context, InstanceId, NodeId, Open, Result, WorkloadId,
     node::{Exit, InstancePhase, Wanted},
     ports::Misfit,
 };
@@ -113,10 +113,10 @@ pub struct InstanceRecord {
 #[serde(rename_all = "camelCase")]
 pub struct InstanceCondition {
     /// The current phase.
-    pub phase: InstancePhase,
+    pub phase: Open<InstancePhase>,
     /// What to show: the phase, or `crashLoop` while it keeps crashing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub condition: Option<InstancePhase>,
+    pub condition: Option<Open<InstancePhase>>,
     /// Number of restarts.
     pub restarts: u32,
     /// Details about the phase. Empty if there are none.
@@ -143,7 +143,7 @@ pub struct InstanceCondition {
 impl InstanceCondition {
     /// Its condition, or its phase if the status has none.
     #[must_use]
-    pub fn condition(&self) -> InstancePhase {
+    pub fn condition(&self) -> Open<InstancePhase> {
         self.condition.unwrap_or(self.phase)
     }
 }
@@ -151,7 +151,7 @@ impl InstanceCondition {
 impl Default for InstanceCondition {
     fn default() -> Self {
         Self {
-            phase: InstancePhase::Pending,
+            phase: InstancePhase::Pending.into(),
             condition: None,
             restarts: 0,
             message: String::new(),
@@ -335,8 +335,12 @@ pub fn instance(
         version: row.version,
         created_at: rfc3339(row.created_at_ms),
         status: InstanceCondition {
-            phase,
-            condition: Some(if crash_loop.is_some() { InstancePhase::CrashLoop } else { phase }),
+            phase: phase.into(),
+            condition: Some(Open::Known(if crash_loop.is_some() {
+                InstancePhase::CrashLoop
+            } else {
+                phase
+            })),
             restarts: row.seen.restarts,
             message,
             code,

@@ -61,7 +61,7 @@ fn only_a_halt_fails_a_rollout_and_it_does_not_fail_a_scale() {
     let scaled = verdict(&cluster.world, None, Goal::Settled);
     assert_eq!(
         (scaled.state, scaled.summary.as_str()),
-        (State::Done, "web: 3 of 3 healthy (rollout: halted)")
+        (State::Done.into(), "web: 3 of 3 healthy (rollout: halted)")
     );
 }
 
@@ -171,7 +171,7 @@ fn a_wait_for_a_start_or_a_stop_fails_after_the_opposite() {
             let found = verdict(&world, None, goal);
             assert_eq!(
                 (found.state, found.reason),
-                (State::Failed, Reason::Superseded),
+                (State::Failed.into(), Reason::Superseded),
                 "{goal:?}"
             );
         }

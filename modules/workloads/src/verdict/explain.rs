@@ -57,7 +57,7 @@ impl Judge<'_> {
         let mut suspect = Suspect::default();
         suspect.id = id.key();
         if let Some(instance) = self.facts.instances.iter().find(|instance| instance.id == *id) {
-            suspect.phase = Some(instance.phase);
+            suspect.phase = Some(instance.phase.into());
             suspect.restarts = instance.restarts;
         }
         suspect
@@ -91,7 +91,7 @@ impl Judge<'_> {
         }
 
         line.push_str(&self.pulling());
-        if matches!(status.phase, Phase::Degraded | Phase::Pending) {
+        if matches!(status.phase.known(), Some(Phase::Degraded | Phase::Pending)) {
             line.push_str(&format!(" ({})", status.message));
         }
         line

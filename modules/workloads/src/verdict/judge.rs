@@ -106,9 +106,9 @@ impl Judge<'_> {
             return self.superseded(asked);
         };
         let restored = self.of_goal();
-        let reason = match restored.state {
-            State::Waiting if restored.explanation.is_some() => Reason::RevertStalled,
-            State::Waiting => Reason::Reverting,
+        let reason = match restored.state.known() {
+            Some(State::Waiting) if restored.explanation.is_some() => Reason::RevertStalled,
+            Some(State::Waiting) => Reason::Reverting,
             _ => Reason::Reverted,
         };
         self.reverted(reason, asked, revert, restored)
@@ -158,22 +158,26 @@ impl Judge<'_> {
     /// A rollout judges its own instances, so only its state counts.
     fn rolling(&self, rollout: &RolloutStatus) -> Verdict {
         use RolloutState::{AwaitingPromotion, Blocked, Halted, Paused};
-        match rollout.state {
-            Halted | Paused | AwaitingPromotion if self.version.is_none() => self.held(rollout),
-            Halted if self.facts.goes_back => self.say(
+        match rollout.state.known() {
+            Some(Halted | Paused | AwaitingPromotion) if self.version.is_none() => {
+                self.held(rollout)
+            }
+            Some(Halted) if self.facts.goes_back => self.say(
                 Reason::GoingBack,
                 &format!("{} failed; going back", self.label(rollout.version)),
             ),
-            Halted if self.facts.lacks_capacity => {
+            Some(Halted) if self.facts.lacks_capacity => {
                 self.halted(self.say(Reason::HaltedForCapacity, "the rollout has halted"), rollout)
             }
-            Halted => self.halted(self.say(Reason::Halted, "the rollout has halted"), rollout),
-            Paused => self.paused(rollout),
-            AwaitingPromotion => match &self.facts.routes {
+            Some(Halted) => {
+                self.halted(self.say(Reason::Halted, "the rollout has halted"), rollout)
+            }
+            Some(Paused) => self.paused(rollout),
+            Some(AwaitingPromotion) => match &self.facts.routes {
                 Some(obstacle) => self.obstructed(obstacle.reason, &obstacle.message),
                 None => self.awaiting_promotion(rollout),
             },
-            Blocked => self.unplaced(Reason::Blocked, &self.rollout_line(rollout)),
+            Some(Blocked) => self.unplaced(Reason::Blocked, &self.rollout_line(rollout)),
             _ => {
                 let is_well = self.facts.status().phase == Phase::Progressing;
                 let reason = if is_well { Reason::Progressing } else { Reason::Stalled };
@@ -278,10 +282,10 @@ impl Judge<'_> {
             return verdict;
         }
 
-        let reason = match self.facts.status().phase {
+        let reason = match self.facts.status().phase.known() {
             _ if self.count(|instance| self.is_due(instance)) > 0 => Reason::Restarting,
-            Phase::Progressing => Reason::Progressing,
-            Phase::Degraded => Reason::Degraded,
+            Some(Phase::Progressing) => Reason::Progressing,
+            Some(Phase::Degraded) => Reason::Degraded,
             _ => Reason::Stalled,
         };
         self.say(reason, &line)

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use palisade_contract::{
-    Context, NodeId, Result, Warnings,
+    Context, NodeId, Open, Result, Warnings,
     node::{Node, NodePhase},
     standby::StandbyStatus,
     time::rfc3339,
@@ -63,7 +63,7 @@ pub struct VolumeStatus {
     pub node_name: String,
     /// Its state.
     #[serde(rename = "state")]
-    pub phase: VolumePhase,
+    pub phase: Open<VolumePhase>,
     /// What is wrong or what it waits for, if anything.
     pub message: String,
     /// An instance has run with it, so a seed no longer fills it.
@@ -237,7 +237,7 @@ pub(crate) fn record(
     let upkeep = &volume.upkeep;
     let standby = standby_status(cx, view, &volume)?;
     Ok(VolumeStatus {
-        phase,
+        phase: phase.into(),
         deleted_at: None,
         snapshots: Vec::new(),
         warnings: Warnings::default(),

@@ -147,7 +147,7 @@ pub(super) fn list(
         let (at_ms, until_ms) = row.value.disk.trash_ms.unwrap_or_default();
         let [at, until] = [at_ms, until_ms].map(|ms| rfc3339(ms / 1000 * 1000).replace(".000", ""));
         all.push(VolumeStatus {
-            phase: VolumePhase::Deleted,
+            phase: VolumePhase::Deleted.into(),
             message: format!("{}, deleted {at}, kept until {until}", volume.id),
             deleted_at: Some(rfc3339(at_ms)),
             expires_at: Some(rfc3339(until_ms)),

@@ -5,7 +5,7 @@ use palisade_cli::{
     output::{Failure, Outcome},
 };
 use palisade_client::{BASE, Call, Client, segment};
-use palisade_contract::node::NodePhase;
+use palisade_contract::{Open, node::NodePhase};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 
@@ -89,7 +89,7 @@ pub(super) struct Node {
 
 #[derive(Clone, Debug, Deserialize)]
 pub(super) struct NodeStatus {
-    phase: NodePhase,
+    phase: Open<NodePhase>,
     /// The replica that its agent is connected to.
     pub replica: Option<u64>,
     pub address: String,
@@ -109,9 +109,9 @@ impl Node {
 
     /// Why it is not ready.
     pub fn problem(&self) -> Option<String> {
-        match self.status.phase {
+        match self.status.phase.known() {
             _ if self.status.replica.is_none() => Some("it is not connected".to_owned()),
-            NodePhase::Ready | NodePhase::Draining => None,
+            Some(NodePhase::Ready | NodePhase::Draining) => None,
             _ => Some(format!("its node is not healthy: {}", self.status.message)),
         }
     }

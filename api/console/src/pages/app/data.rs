@@ -43,10 +43,9 @@ pub(super) async fn copy_jobs(visit: &Visit, app: &AppRecord) -> Markup {
         let options = [("filter", filter.as_str()), ("sort", "-id"), ("limit", "1")];
         let list = visit.query_with(LIST_JOBS, &request, &options).await;
         cards.push(fetched(&list, |list| {
-            let shown = list
-                .items
-                .first()
-                .filter(|job| !matches!(job.state, JobState::Done | JobState::Cancelled));
+            let shown = list.items.first().filter(|job| {
+                !matches!(job.state.known(), Some(JobState::Done | JobState::Cancelled))
+            });
             shown.map(|job| jobs::progress(title, job)).unwrap_or_default()
         }));
     }

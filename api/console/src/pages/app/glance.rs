@@ -80,7 +80,8 @@ fn serving(app: &AppRecord) -> Answer {
     let served = app.urls.iter().filter(has_instance).count();
     let troubled =
         app.urls.iter().filter(|url| !has_instance(url) || !url.problem.is_empty()).count();
-    let is_impaired = matches!(state, OverallState::Degraded | OverallState::CrashLoop);
+    let is_impaired =
+        matches!(state.known(), Some(OverallState::Degraded | OverallState::CrashLoop));
 
     let (tone, verdict) = if app.healthy == 0 || (served == 0 && !app.urls.is_empty()) {
         (if app.desired == 0 { "idle" } else { "bad" }, "No")
@@ -250,7 +251,7 @@ mod tests {
             let members = Some(vec![samples::member("web", web), samples::member("db", 1)]);
             let state = palisade_apps::api::AppState::Failed;
             serving(&AppRecord {
-                state,
+                state: state.into(),
                 healthy: web + 1,
                 desired: 3,
                 members,

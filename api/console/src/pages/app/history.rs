@@ -35,7 +35,8 @@ enum Row<'a> {
 /// The newest first. Hourly snapshots and backups would crowd out the deploys, so only the data tab lists them.
 fn rows<'a>(deploys: &'a [DeployRecord], snapshots: &'a [AppSnapshot]) -> Vec<Row<'a>> {
     let mut others = Vec::from_iter(snapshots);
-    others.retain(|taken| !matches!(taken.cause, Occasion::Hourly | Occasion::Backup));
+    others
+        .retain(|taken| !matches!(taken.cause.known(), Some(Occasion::Hourly | Occasion::Backup)));
 
     let mut rows = Vec::new();
     for deploy in deploys {

@@ -2,6 +2,7 @@
 
 use maud::{Markup, html};
 use palisade_apps::api::{AppRecord, LIST_SNAPSHOTS, MemberRecord, OverallState, State};
+use palisade_contract::Open;
 use palisade_jobs::{JobState, StepRecord};
 use palisade_workloads::WorkloadCondition;
 
@@ -24,7 +25,7 @@ pub(super) async fn tab(visit: &Visit, app: &AppRecord) -> Markup {
     let condition = app.condition();
     let message_tone = match condition.state {
         // It has a message only if there is something to do.
-        OverallState::Running => "warn",
+        Open::Known(OverallState::Running) => "warn",
         state => tone(&format::word(&state)),
     };
     let steps = app.deploy.steps.as_deref().unwrap_or_default();
@@ -65,8 +66,9 @@ fn deploy_steps(app: &AppRecord, steps: &[StepRecord]) -> Markup {
         ("busy", count(JobState::Running)),
         ("bad", count(JobState::Failed)),
     ];
-    let active =
-        steps.iter().filter(|step| matches!(step.state, JobState::Running | JobState::Failed));
+    let active = steps
+        .iter()
+        .filter(|step| matches!(step.state.known(), Some(JobState::Running | JobState::Failed)));
     let rows = table(
         &["Step", "State", "Message"],
         active.take(PAGE_SIZE),
@@ -108,7 +110,7 @@ fn members(app: &AppRecord, jobs: &Links) -> Markup {
             None if member.is_step() => progress(&member.state),
             None => status(&member.state),
         };
-        let is_looping = member.condition == Some(WorkloadCondition::CrashLoop);
+        let is_looping = member.condition == Some(WorkloadCondition::CrashLoop.into());
         html! {
             td.name { @if let Some(href) = href { a href=(href) { (member.service) } } @else { (member.service) } }
             td { (format::word(&member.kind)) }

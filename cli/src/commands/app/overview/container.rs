@@ -162,10 +162,10 @@ impl Container {
             state: state(status, has_ended),
             exit_code: has_ended.then(|| last_exit.map_or(0, LastExit::code)),
             last_exit,
-            health: match status.phase {
-                InstancePhase::Starting => "starting",
-                InstancePhase::Healthy => "healthy",
-                InstancePhase::Unhealthy => "unhealthy",
+            health: match status.phase.known() {
+                Some(InstancePhase::Starting) => "starting",
+                Some(InstancePhase::Healthy) => "healthy",
+                Some(InstancePhase::Unhealthy) => "unhealthy",
                 _ => "",
             },
             has_health_check: spec.health.is_some(),
@@ -255,23 +255,25 @@ impl Container {
 fn has_ended(status: &InstanceCondition, spec: &WorkloadSpec, wanted: Wanted) -> bool {
     let is_last_run = spec.restart.mode == RestartMode::Never
         || spec.max_restarts.is_some_and(|limit| status.restarts >= limit);
-    match status.phase {
-        InstancePhase::Exited => true,
-        InstancePhase::Failed => is_last_run && status.last_exit.is_some(),
+    match status.phase.known() {
+        Some(InstancePhase::Exited) => true,
+        Some(InstancePhase::Failed) => is_last_run && status.last_exit.is_some(),
         // A restart, an update in place and a backup also stop it, for a moment.
-        InstancePhase::Stopped => wanted == Wanted::Offline || status.code == "INSTANCE_STOPPED",
+        Some(InstancePhase::Stopped) => {
+            wanted == Wanted::Offline || status.code == "INSTANCE_STOPPED"
+        }
         _ => false,
     }
 }
 
 fn state(status: &InstanceCondition, has_ended: bool) -> State {
     use InstancePhase::{Exited, Healthy, Lost, Starting, Stopping, Unhealthy};
-    match status.phase {
-        Starting | Healthy | Unhealthy => State::Running,
-        Stopping if status.started_at.is_some() => State::Running,
-        Stopping => State::Removing,
-        Lost => State::Dead,
-        Exited => State::Exited,
+    match status.phase.known() {
+        Some(Starting | Healthy | Unhealthy) => State::Running,
+        Some(Stopping) if status.started_at.is_some() => State::Running,
+        Some(Stopping) => State::Removing,
+        Some(Lost) => State::Dead,
+        Some(Exited) => State::Exited,
         _ if status.last_exit.is_none() => State::Created,
         // The exit is that of an init task.
         _ if Remarks::parse(&status.code, &status.message).init_task.is_some() => State::Created,

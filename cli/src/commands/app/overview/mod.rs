@@ -79,9 +79,11 @@ impl Overview {
     }
 
     async fn part(&self, client: &Client, member: &Member) -> Outcome<Part> {
-        match (member.kind, &member.job) {
-            (Kind::Workload, _) if !member.is_missing() => self.workload(client, member).await,
-            (Kind::Step, Some(job)) => {
+        match (member.kind.known(), &member.job) {
+            (Some(Kind::Workload), _) if !member.is_missing() => {
+                self.workload(client, member).await
+            }
+            (Some(Kind::Step), Some(job)) => {
                 let steps = self.steps(client, job).await?;
                 let step = steps.into_iter().find(|step| step.name == member.service);
                 let container = Container::of_step(member, job, step.as_ref());
@@ -146,7 +148,7 @@ impl Overview {
 
     /// Adds the services that a running or failed deploy has not reached. They have no instance, and so no id.
     pub(crate) fn add_unstarted(&mut self) {
-        if !matches!(self.app.state, AppState::Deploying | AppState::Failed) {
+        if !matches!(self.app.state.known(), Some(AppState::Deploying | AppState::Failed)) {
             return;
         }
         for member in &self.app.members {

@@ -31,10 +31,10 @@ pub(super) struct Starts {
 /// Identifies the process that an instance runs, or that has exited by itself.
 fn run_of(instance: &Instance) -> Option<String> {
     let (id, status) = (&instance.id, &instance.status);
-    match status.phase {
+    match status.phase.known() {
         _ if instance.is_running() => Some(format!("{id} {} {:?}", status.pid?, status.started_at)),
-        Failed if status.code != "EXIT_CODE" => None,
-        Exited | Failed | CrashLoop => Some(format!("{id} {:?}", status.last_exit)),
+        Some(Failed) if status.code != "EXIT_CODE" => None,
+        Some(Exited | Failed | CrashLoop) => Some(format!("{id} {:?}", status.last_exit)),
         _ => None,
     }
 }

@@ -78,7 +78,10 @@ impl Local {
                     .is_some_and(|spec| spec.fixed_ports().any(|other| other == port));
                 // An instance that has finished has given its ports back.
                 let has_ports = |instance: &Instance| {
-                    !matches!(instance.status.phase, InstancePhase::Exited | InstancePhase::Failed)
+                    !matches!(
+                        instance.status.phase.known(),
+                        Some(InstancePhase::Exited | InstancePhase::Failed)
+                    )
                 };
                 if publishes && app.instances_of(member).any(has_ports) {
                     let holder = &member.service;

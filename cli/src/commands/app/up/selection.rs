@@ -184,7 +184,7 @@ impl Selection {
     pub(crate) fn hold_back(&mut self, document: &mut Value, app: &AppRecord, plan: &Plan) {
         let mut changed = BTreeSet::new();
         for member in &plan.members {
-            if !matches!(member.change, Change::Created | Change::Updated) {
+            if !matches!(member.change.known(), Some(Change::Created | Change::Updated)) {
                 continue;
             }
             let service = member.service.clone();

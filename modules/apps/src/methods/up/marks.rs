@@ -56,7 +56,7 @@ pub(crate) fn mark_starts(
             && apps::observe(&cx.context, view, tenant, &member.name)?
                 .is_some_and(|observed| observed.is_short || observed.awaits_conversion)
         {
-            member.change = Change::Started;
+            member.change = Change::Started.into();
         }
     }
     Ok(plan.changes().any(|member| member.change == Change::Started))
@@ -77,7 +77,7 @@ pub(crate) fn mark_steps(plan: &mut DeployPlan, before: &Document, request: &Req
                 .is_some_and(|cloned| cloned.pending_steps.contains(&change.service)),
             None => request.run_steps,
         };
-        change.change = if runs { Change::Run } else { Change::Unchanged };
+        change.change = if runs { Change::Run.into() } else { Change::Unchanged.into() };
         if let Some(old) = before.steps.iter().find(|old| old.spec.name() == entry.spec.name()) {
             change.differences = differences::between(&old.spec, &entry.spec);
         }

@@ -8,7 +8,9 @@ mod request;
 mod unedited;
 mod volumes;
 
-use palisade_contract::{Code, Context, Error, MethodContext, Result, Warnings, input::decode};
+use palisade_contract::{
+    Code, Context, Error, MethodContext, Open, Result, Warnings, input::decode,
+};
 use palisade_state::{Tx, View, planted};
 use palisade_volumes::snapshots::{announce_conversions, restore_uploads, try_restore_uploads};
 use palisade_workloads::{routing, shared};
@@ -179,8 +181,8 @@ fn compare(cx: &MethodContext, tx: &mut Tx, mut request: Request) -> Result<Comp
         name: app.clone(),
         tenant: tenant.clone(),
         version: before.row.version,
-        network,
-        change: if running.is_some() { Change::Running } else { Change::Unchanged },
+        network: network.into(),
+        change: Open::Known(if running.is_some() { Change::Running } else { Change::Unchanged }),
         job: running.map(|deploy| deploy.job.clone()),
         approvals: 0,
         members: plan.changes().cloned().collect(),
@@ -278,7 +280,7 @@ fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed
     reserve_names(&mut row, resolved.members());
     changed.warnings.extend_harmless(crate::access::record_deploy(cx, tx, &mut row, &resolved)?);
     let deploy = DeployRow {
-        network: changed.network,
+        network: changed.network.known().ok_or_else(|| Error::internal("unknown network"))?,
         is_tentative: is_unchanged,
         flags: request.flags.clone().or(row.flags(&cx.context, tx.view())?),
         lookout,
@@ -291,11 +293,11 @@ fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed
     tx.put(&DOCUMENTS, &numbered(&row.key(), row.version), document)?;
     record.write(tx, &row, row.version)?;
 
-    changed.change = match before.latest {
+    changed.change = Open::Known(match before.latest {
         Some(_) if only_starts => Change::Started,
         Some(_) => Change::Updated,
         None => Change::Created,
-    };
+    });
     Ok(Changed { version: row.version, job: (!cx.dry_run).then_some(job), approvals, ..changed })
 }
 

@@ -27,8 +27,9 @@ pub(crate) fn note_volumes(
     let risk = palisade_workloads::volume_users::new_volume_warning(view, &row.tenant, &workloads)?;
     changed.warnings.extend_harmless(risk);
 
-    let is_steady =
-        |member: &MemberChange| !matches!(member.change, Change::Created | Change::Removed);
+    let is_steady = |member: &MemberChange| {
+        !matches!(member.change.known(), Some(Change::Created | Change::Removed))
+    };
     let keeps_mounts = |member: &MemberChange| {
         member.differences.iter().all(|difference| !difference.path.contains("/mounts"))
     };

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_contract::{Result, node::Node, time::rfc3339};
+use palisade_contract::{Open, Result, node::Node, time::rfc3339};
 use palisade_instances::volumes::VOLUMES;
 use palisade_node_config::{
     compose::{Leftover, Leftovers},
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::{records::AppRow, take_over::Completed};
 
 /// What was found.
-#[derive(Clone, Copy, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AppLeftoverKind")]
 pub enum Kind {
@@ -32,7 +32,7 @@ pub enum Kind {
 #[serde(rename_all = "camelCase")]
 pub struct AppLeftover {
     /// What it is.
-    pub kind: Kind,
+    pub kind: Open<Kind>,
     /// The app's name.
     pub app: String,
     /// The app's tenant.
@@ -127,7 +127,7 @@ impl Subject {
     fn finding(&self, kind: Kind, node: &Node, message: String, hint: String) -> AppLeftover {
         let (app, tenant) = (self.app.name.clone(), self.app.tenant.clone());
         AppLeftover {
-            kind,
+            kind: kind.into(),
             app,
             tenant,
             node_name: node.name.clone(),
