@@ -68,12 +68,13 @@ impl<R: AsyncRuntime> Replica<R> {
         }
     }
 
-    /// Whether a peer has asked a question, or responded to a heartbeat, within this time.
+    /// Whether a peer has asked a question, or responded to a heartbeat of the leader, within this time.
     fn has_heard(&self, peer: ReplicaId, time: Duration) -> bool {
         let member = self.status().members.into_iter().find(|member| member.id == peer);
         // Without any response, the status counts the silence from the election.
         let acked = member.filter(|member| member.matched_index.is_some());
         acked.and_then(|member| member.last_ack_ms).is_some_and(|silence| silence < millis(time))
             || self.findings.silence(peer.0).is_some_and(|silence| silence < time)
+            || self.findings.leader_has_heard(peer.0, time)
     }
 }

@@ -92,6 +92,10 @@ pub(crate) struct End {
     pub(crate) history: Option<history::Running>,
 }
 
+fn is_beat(command: &Command) -> bool {
+    matches!(command.kind, Some(Kind::WorkerBeat(_)))
+}
+
 /// Whether a command is idempotent.
 fn is_repeatable(command: &Command) -> bool {
     match &command.kind {
@@ -335,6 +339,9 @@ impl<R: AsyncRuntime> Replica<R> {
             Some(leader) if leader == self.identity.replica.0 => {
                 self.proposer.propose(command).await
             }
+            Some(_) if is_beat(&command) && self.findings.loses_large_messages() => {
+                Err(Refusal::NotLeader)
+            }
             Some(leader) => {
                 let node = seen.node(leader).ok_or(Refusal::NotLeader)?;
                 self.forwarder.forward(leader, node, command).await
@@ -357,12 +364,15 @@ impl<R: AsyncRuntime> Replica<R> {
         let repeatable = is_repeatable(&command);
         let begun = self.rt.now();
         // A replica may hear the leader and still get no entries, as behind an MTU hole. Its workers can do no work either.
-        let is_beat = matches!(command.kind, Some(Kind::WorkerBeat(_)));
+        let is_beat = is_beat(&command);
         if is_beat && !planted::named("deaf-replica-keeps-leases") {
             match self.last_beat.load(Ordering::Relaxed) {
-                0 => self.read().await?,
-                revision => self.caught_up(revision, patience).await?,
-            };
+                0 => {
+                    self.read().await?;
+                    self.findings.test_link_to_leader().await;
+                }
+                revision => _ = self.caught_up(revision, patience).await?,
+            }
         }
 
         let mut unknown = false;

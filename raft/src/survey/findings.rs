@@ -45,6 +45,8 @@ struct Known {
     is_firewalled: bool,
     questions: BTreeMap<u64, Question>,
     full_disks: Option<String>,
+    /// When a test last found that this replica's large messages do not reach the leader.
+    large_lost_at: Option<Duration>,
 }
 
 /// See the module documentation.
@@ -89,6 +91,28 @@ impl Findings {
         question.is_some_and(|question| question.is_deaf)
     }
 
+    /// `WALL-3`: whether this replica's large messages are known not to reach the leader.
+    pub(crate) fn loses_large_messages(&self) -> bool {
+        let lost_at = self.known().large_lost_at;
+        lost_at.is_some_and(|at| self.rt.now() < at + self.election * QUESTION_ELECTIONS)
+    }
+
+    /// Tests the link to the leader now, without waiting for the leader to ask.
+    pub(crate) async fn test_link_to_leader(&self) {
+        let seen = self.leadership.seen();
+        let Some(leader) = seen.leader.filter(|leader| *leader != self.me) else { return };
+        self.test_link(leader).await;
+    }
+
+    /// Tests a link on a new connection, and remembers the result if it leads to the leader.
+    async fn test_link(&self, peer: u64) -> Passage {
+        let found = passage::test(&self.rt, &self.peers, peer, self.election).await;
+        if self.leadership.leader() == Some(peer) {
+            self.known().large_lost_at = (found == Passage::LosesLarge).then(|| self.rt.now());
+        }
+        found
+    }
+
     /// The time since a peer's last question, if it has ever asked.
     pub(crate) fn silence(&self, peer: u64) -> Option<Duration> {
         Some(self.rt.now().saturating_sub(self.known().questions.get(&peer)?.asked_at))
@@ -98,6 +122,22 @@ impl Findings {
     pub(crate) fn reported_silence_ms(&self, leader: u64, member: u64) -> Option<u64> {
         let silences = self.recent_question(leader)?.silences;
         silences.iter().find(|silence| silence.replica == member).map(|silence| silence.ms)
+    }
+
+    /// Whether the leader has reported a response that a member sent within this time.
+    pub(crate) fn leader_has_heard(&self, member: u64, time: Duration) -> bool {
+        let seen = self.leadership.seen();
+        let now = self.rt.now();
+        // For a member that never responded, a new leader reports the time since its election.
+        let leader = seen.leader.filter(|_| seen.since + time <= now);
+        let Some(question) = leader.and_then(|leader| self.recent_question(leader)) else {
+            return false;
+        };
+
+        let silence = question.silences.iter().find(|silence| silence.replica == member);
+        silence.is_some_and(|silence| {
+            Duration::from_millis(silence.ms) + now.saturating_sub(question.asked_at) < time
+        })
     }
 
     /// What a leader tells its followers, which get no heartbeats from each other. Empty unless this replica leads.
@@ -186,8 +226,10 @@ impl Findings {
             Some(self.rt.now().saturating_sub(begun))
         };
         let new = async {
-            if is_thorough && !planted::named("old-connection-trusted") {
-                passage::test(&self.rt, &self.peers, id, self.election).await
+            // Once a blocked connection is replaced, only a large message shows that the fault lasts.
+            let is_due = is_thorough || self.loses_large_messages();
+            if is_due && !planted::named("old-connection-trusted") {
+                self.test_link(id).await
             } else {
                 Passage::Open
             }

@@ -14,6 +14,8 @@
 //!   other voters can all call each other. None of those then stays out of elections, so one of them can win.
 //! - `WALL-2` A follower ignores its leader only while that leader says that it hears no majority, although this follower
 //!   has replied. Such a leader can commit nothing, so nothing is lost.
+//! - `WALL-3` A follower whose large messages do not reach the leader renews no leases. Its workers' first large write
+//!   would block all their others.
 
 mod findings;
 pub(crate) mod passage;

@@ -136,3 +136,21 @@ fn a_follower_that_hears_no_leader_forwards_no_write() {
         assert!(!holds(&cluster.replica(leader).view(), "k"));
     });
 }
+
+#[test]
+fn a_follower_knows_from_its_leader_whether_a_replica_that_it_cannot_call_runs() {
+    simulate(async || {
+        let mut cluster = Cluster::formed(tuning()).await;
+        let (leader, [asked, behind]) = cluster.roles().await;
+        put_behind(&cluster, Firewall::RefusesNew, behind, &[leader, asked]);
+        let is_heard = async |cluster: &Cluster| {
+            let links = Store::links(cluster.replica(asked).as_ref()).await;
+            links.iter().find(|link| link.to.0 == behind).unwrap().is_heard
+        };
+        assert!(is_heard(&cluster).await);
+
+        cluster.kill(behind);
+        world_sleep(Duration::from_millis(10)).await;
+        assert!(!is_heard(&cluster).await);
+    });
+}

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use palisade_raft::{Change, Tuning, Why};
-use palisade_state::{ReplicaId, Store};
+use palisade_state::{
+    ReplicaId, Store,
+    command::{Kind, Role, WorkerBeat},
+};
 
 use super::{Cluster, eventually, filters::SlowLink, now, simulate, spawn, world_sleep};
 use crate::support::{holds, snapshot_up_to, tuning, write};
@@ -34,6 +37,30 @@ fn start_large_write(cluster: &Cluster, through: u64) {
 async fn transfer(cluster: &Cluster, through: u64, to: Option<u64>) -> u64 {
     let change = Change::TransferLeader { to: to.map(ReplicaId) };
     cluster.replica(through).manage(change, false).await.unwrap().replica.0
+}
+
+async fn five_led_by_the_first() -> Cluster {
+    let mut cluster = Cluster::unformed(tuning()).await;
+    for id in [4, 5] {
+        cluster.add(id, &format!("peer-{id}:1"));
+        cluster.start(id).await;
+    }
+    cluster.form().await;
+    transfer(&cluster, 1, Some(1)).await;
+    cluster
+}
+
+/// Whether a worker on this replica can ask for leases.
+async fn beats(cluster: &Cluster, id: u64) -> bool {
+    let role = Role::Controllers.into();
+    let beat = WorkerBeat {
+        worker: id.to_string(),
+        incarnation: 1,
+        role,
+        sharded: true,
+        ..Default::default()
+    };
+    cluster.replica(id).propose(Kind::WorkerBeat(beat).into()).await.is_ok()
 }
 
 fn term(cluster: &Cluster) -> u64 {
@@ -87,18 +114,46 @@ fn a_leader_that_large_writes_do_not_reach_steps_down() {
 #[test]
 fn leadership_skips_a_voter_behind_the_same_hole_although_it_has_the_longest_log() {
     simulate(async || {
-        let mut cluster = Cluster::unformed(tuning()).await;
-        for id in [4, 5] {
-            cluster.add(id, &format!("peer-{id}:1"));
-            cluster.start(id).await;
-        }
-        cluster.form().await;
-        transfer(&cluster, 1, Some(1)).await;
+        let cluster = five_led_by_the_first().await;
         let before = term(&cluster);
 
         open_holes(&cluster, &[1, 2], &[3, 4, 5]);
         cluster.assert_each_serves(&[3, 4, 5], &value(&cluster, LARGE_BYTES)).await;
         assert_eq!(term(&cluster), before + 1);
+    });
+}
+
+#[test]
+fn followers_whose_large_messages_are_lost_take_no_leases_until_the_hole_closes() {
+    simulate(async || {
+        let cluster = five_led_by_the_first().await;
+        assert!(beats(&cluster, 4).await && beats(&cluster, 5).await);
+        open_holes(&cluster, &[4, 5], &[1, 2, 3]);
+        start_large_write(&cluster, 4);
+
+        // The blocked connection has been replaced by then, so small writes pass again.
+        world_sleep(Duration::from_secs(30)).await;
+        write(cluster.replica(4).as_ref(), "small", b"v").await.unwrap();
+        assert!(!beats(&cluster, 4).await, "WALL-3");
+        assert!(!beats(&cluster, 5).await, "WALL-3: it would inherit the large write");
+        assert!(beats(&cluster, 2).await);
+
+        cluster.net.mend_all();
+        assert!(beats(&cluster, 4).await && beats(&cluster, 5).await);
+    });
+}
+
+#[test]
+fn a_follower_that_restarts_behind_a_hole_takes_no_leases() {
+    simulate(async || {
+        let mut cluster = Cluster::formed(tuning()).await;
+        let (leader, [behind, other]) = cluster.roles().await;
+        open_holes(&cluster, &[behind], &[leader, other]);
+        cluster.stop(behind).await;
+        cluster.start(behind).await;
+
+        write(cluster.replica(behind).as_ref(), "small", b"v").await.unwrap();
+        assert!(!beats(&cluster, behind).await, "WALL-3");
     });
 }
 
