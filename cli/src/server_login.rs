@@ -15,8 +15,10 @@ use serde_json::json;
 
 use crate::output::{self, Exit, Failure, Outcome, cell};
 
-/// Runs the script in `$0` as root.
-const AS_ROOT: &str = r#"[ "$(id -u)" = 0 ] && exec sh -c "$0"; command -v sudo >/dev/null || { echo "sudo is missing; install it, or log in as root" >&2; exit 1; }; exec sudo -n sh -c "$0""#;
+/// Runs the script in `$0` as root. It tries `sudo` first, to tell its failure from the script's.
+const AS_ROOT: &str = r#"[ "$(id -u)" = 0 ] && exec sh -c "$0"; command -v sudo >/dev/null || { echo "sudo is missing; install it, or log in as root" >&2; exit 77; }; sudo -n sh -c : </dev/null || exit 77; exec sudo -n sh -c "$0""#;
+/// The exit status of [`AS_ROOT`] when `sudo` failed.
+const SUDO_FAILED: i32 = 77;
 /// Some distributions leave `/usr/local/bin` out of sudo's `PATH`.
 const PREAMBLE: &str = "set -eu; PATH=$PATH:/usr/local/bin:/usr/sbin:/sbin; cd /";
 /// The exit status of `ssh` when the connection failed.
@@ -121,10 +123,17 @@ impl<'a> Login<'a> {
     /// Describes a command that has failed.
     #[must_use]
     pub fn failure(self, action: &str, output: &Output) -> Failure {
-        let is_offline = output.status.code() == Some(CONNECTION_FAILED);
+        let status = output.status;
+        let is_offline = status.code() == Some(CONNECTION_FAILED);
         let exit = if is_offline { Exit::Unavailable } else { Exit::Error };
-        let failure = Failure::new(exit, format!("cannot {action} on {}", self.destination));
-        with_tail(failure, &String::from_utf8_lossy(&output.stderr))
+        let failure =
+            Failure::new(exit, format!("cannot {action} on {} ({status})", self.destination));
+        let failure = with_tail(failure, &String::from_utf8_lossy(&output.stderr));
+        if status.code() == Some(SUDO_FAILED) {
+            return failure
+                .hint("log in as root, or as a user who can run sudo without a password");
+        }
+        failure
     }
 
     /// Reads the replica's directory. The replica need not run.
@@ -247,7 +256,38 @@ pub async fn create_admin_token(client: &Client, owner: &str) -> Outcome<Secret>
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
+
+    /// The failure of a script on a machine where the user is not root, and `sudo` is this script.
+    fn failure_of(script: &str, sudo: &str) -> String {
+        let programs = tempfile::tempdir().unwrap();
+        for (name, body) in [("id", "echo 1000"), ("sudo", sudo)] {
+            let path = programs.path().join(name);
+            // A file that this process wrote could be busy, if another test forks meanwhile.
+            let write = ["-c", r#"printf '#!/bin/sh\n%s\n' "$0" >"$1""#, body];
+            assert!(Command::new("sh").args(write).arg(&path).status().unwrap().success());
+            std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
+        }
+
+        let path = format!("{}:/usr/bin:/bin", programs.path().display());
+        let output = Command::new("sh").args(["-c", AS_ROOT, script]).env("PATH", path).output();
+        format!("{:?}", Login::new("me@host", None).failure("inspect", &output.unwrap()))
+    }
+
+    #[test]
+    fn a_failure_has_the_exit_status_and_blames_sudo_only_if_that_failed() {
+        let working_sudo = r#"shift; exec "$@""#;
+        let killed = failure_of("kill -KILL $$", working_sudo);
+        assert!(killed.contains("SIGKILL") && !killed.contains("sudo"), "{killed}");
+        let failed = failure_of("exit 1", working_sudo);
+        assert!(failed.contains("exit status: 1") && !failed.contains("sudo"), "{failed}");
+
+        let refused = failure_of("true", "echo a password is required >&2; exit 1");
+        assert!(refused.contains("a password is required"), "{refused}");
+        assert!(refused.contains("run sudo without a password"), "{refused}");
+    }
 
     #[test]
     fn a_replica_that_has_moved_is_found_at_its_advertised_address() {

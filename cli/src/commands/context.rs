@@ -243,7 +243,11 @@ async fn from_server(global: &Global, name: &str, route: &Route, admin: &str) ->
         logins.push(Login::new(destination, route.config.as_deref()));
     }
     let (login, replica) = server_login::ask_any(&logins, Login::replica).map_err(|failure| {
-        failure.hint("--admin needs a replica's machine, and root or sudo without a password")
+        if failure.hint.is_some() {
+            failure
+        } else {
+            failure.hint("--admin needs a replica's machine")
+        }
     })?;
 
     let options = Options {

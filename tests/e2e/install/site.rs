@@ -12,13 +12,14 @@ use palisade_test_support::{Bridge, Network, has_programs};
 
 use crate::support::{BINARY, Home, Out, Slot, finish, procs, until};
 
-/// The first process of machine `$1`. It has no engine, and its first interface leads nowhere.
+/// The first process of machine `$1`. It has no engine, and its first interface leads nowhere. The kernel kills all of
+/// the machine's processes when this one exits, so it lives until the test closes its input, however long that takes.
 const INIT: &str = r#"
 mount --bind lib /var/lib; mount --bind ../hosts /etc/hosts; mount -t tmpfs run /run; mount -t tmpfs local /usr/local
 mkdir -p /run/systemd/system /usr/local/bin; ln -s "$0" /usr/local/bin/palisade
 for file in /usr/bin/dockerd /usr/sbin/dockerd /usr/bin/podman; do [ ! -e $file ] || mount --bind /dev/null $file; done
 hostname "host-$1"; ip link set lo up; ip link add public up type bridge; ip address add "10.77.0.$1" dev public
-trap exit TERM; touch booted; sleep 600 & wait
+trap exit TERM; touch booted; exec 3<&0; cat <&3 & wait $!
 "#;
 
 /// The last digit of a destination is the machine's number.
@@ -114,7 +115,7 @@ impl Site {
         let mut unshare = self.command("unshare");
         unshare.args(["--net", "--mount", "--uts", "--pid", "--mount-proc", "--kill-child"]);
         unshare.args(["sh", "-ec", INIT, BINARY]).arg(number.to_string()).current_dir(&dir);
-        self.machines.push(unshare.spawn().unwrap());
+        self.machines.push(unshare.stdin(Stdio::piped()).spawn().unwrap());
         let pid = self.machines.last().unwrap().id();
         until("the machine's boot", || dir.join("booted").exists().then_some(()));
 

@@ -156,9 +156,7 @@ impl Machine {
         for tool in Tool::ALL {
             script.push_str(&format!("{} || echo {tool:?}=missing\n", tool.test()));
         }
-        let printed = self.run("run a command as root", &script, &[]).await.map_err(|failure| {
-            failure.hint("log in as root, or as a user who can run sudo without a password")
-        })?;
+        let printed = self.run("inspect the system", &script, &[]).await?;
         Ok(Facts::parse(&printed))
     }
 
