@@ -12,11 +12,10 @@ use palisade_agent::{
     driver::{DriverFactory, docker::DockerFactory},
     sections::Handler,
 };
+use palisade_backup::{Backups, Source};
 pub use palisade_builtin::Assembled;
 use palisade_contract::{Code, Error, Module, Result};
 use palisade_iam::Bootstrap;
-
-use crate::recovery::{Backups, Source};
 
 /// The modules, plugins and agent code that a binary adds to the built-in ones.
 #[derive(Clone, Default)]
@@ -195,6 +194,7 @@ impl Builder {
 
 #[cfg(test)]
 mod tests {
+    use palisade_capacity::CapacityModule;
     use palisade_contract::extension::Extension;
 
     use super::*;
@@ -215,5 +215,52 @@ mod tests {
     fn a_driver_extension_reaches_the_agent() {
         let without = Builder::new().drivers().len();
         assert_eq!(Builder::new().module(WithDriver).drivers().len(), without + 1);
+    }
+
+    /// `tests/product` checks the modules without this crate, and generates the OpenAPI document from them.
+    #[test]
+    fn the_binary_adds_no_method_that_the_tests_of_the_product_lack() {
+        let registry = Builder::new().assemble(Settings::offline()).unwrap().registry;
+        assert_eq!(
+            palisade_api::methods::table(&registry),
+            include_str!("../api/server/methods.txt")
+        );
+    }
+
+    #[test]
+    fn a_plugin_is_not_added_as_a_module() {
+        struct Acme;
+        impl Module for Acme {
+            fn name(&self) -> &'static str {
+                "acme-pets"
+            }
+            fn plugin(&self) -> Option<&'static str> {
+                Some("acme")
+            }
+        }
+        let error = Builder::new().module(Acme).check().unwrap_err();
+        assert_eq!(error.code, Code::InvalidConfig);
+        assert_eq!(error.detail, "module acme-pets: has a plugin id but was not added as a plugin");
+        assert!(Builder::new().plugin(Acme).check().is_ok());
+    }
+
+    #[test]
+    fn a_module_without_an_id_is_no_plugin() {
+        let error =
+            Builder::new().plugin(CapacityModule).assemble(Settings::offline()).err().unwrap();
+        assert_eq!(error.code, Code::InvalidConfig);
+        assert!(error.detail.contains("capacity"), "{error}");
+    }
+
+    #[test]
+    fn a_module_that_is_there_twice_is_refused() {
+        let error =
+            Builder::new().module(CapacityModule).assemble(Settings::offline()).err().unwrap();
+        assert!(error.detail.contains("registered twice"), "{error}");
+    }
+
+    #[test]
+    fn the_declared_commands_of_built_in_modules_are_valid() {
+        Builder::new().check().unwrap();
     }
 }

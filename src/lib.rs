@@ -9,7 +9,6 @@
 //!   modules and the API. Once there is a quorum, it migrates the tables and starts the workers.
 //! - [`dev`] supervises a local cluster, whose replicas and agents are child processes of this same binary.
 //! - [`recovery`] restores a cluster from a backup, recovers one from its last replica, and repairs a corrupt replica.
-//!   It also has the `backup` module, which [`Builder::assemble`] adds to the built-in ones.
 //!
 //! All three build on the private `replica` module, which defines a replica's directory: its identity, configuration,
 //! keys and journals. Its `init` creates such directories and its `dir` reads them. A lock and the journals keep

@@ -88,6 +88,7 @@ fn the_released_names_of_renamed_commands_work_and_are_hidden() {
 
 #[test]
 fn the_examples_in_the_help_parse() {
+    let mut command = command();
     for (name, all) in help::EXAMPLES {
         for args in *all {
             let line = format!("palisade {name} {args}");
@@ -95,7 +96,9 @@ fn the_examples_in_the_help_parse() {
             let words = line.split('\'').enumerate().flat_map(|(index, piece)| {
                 if index % 2 == 1 { vec![piece] } else { piece.split_whitespace().collect() }
             });
-            command().try_get_matches_from(words).unwrap_or_else(|error| panic!("{line}: {error}"));
+            command
+                .try_get_matches_from_mut(words)
+                .unwrap_or_else(|error| panic!("{line}: {error}"));
         }
     }
 }

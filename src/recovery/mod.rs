@@ -1,23 +1,12 @@
-//! Disaster recovery: backup, restore, recovery from a surviving replica, and repair of a replica.
+//! Disaster recovery: restore from a backup, recovery from a surviving replica, and repair of a replica.
 
-mod down;
-pub(crate) mod location;
-mod metrics;
-mod module;
 mod reach;
 mod recover;
 mod renew;
 mod repair;
 mod restore;
-mod risks;
-mod s3;
-mod schedule;
-mod servers;
-mod setting;
-mod source;
-mod stored;
 
-pub(crate) use module::Backups;
+pub use palisade_backup::Source;
 pub use reach::{Reach, reach};
 pub use recover::{Plan, RecoverError, RecoverOptions, Recovery, abandon, survey};
 pub(crate) use renew::NewMachines;
@@ -25,7 +14,6 @@ pub use repair::{Finding, Wanted};
 pub(crate) use repair::{Known, Repair, RepairError, survey_damage};
 pub use restore::{RestoreError, RestoreOptions, Restored, restore};
 pub(crate) use restore::{load_key, newer_state, restore_from};
-pub use source::Source;
 
 pub(crate) use crate::replica::recovery_journal::MARKER;
 

@@ -185,7 +185,7 @@ pub fn survey(options: &RecoverOptions) -> Result<Recovery, RecoverError> {
     let only = DirLock::acquire(&options.dir)?;
     let authority = Authority::load(&dir.pki("ca.pem"), &dir.pki("ca.key"))?;
     let certificate = Certificate::load(&dir.pki("replica.pem"), &dir.pki("replica.key"))?;
-    let source = Source::new(&dir, &authority);
+    let source = dir.backup_source(&authority);
     let begun = Journal::read(&options.dir)?;
     let needs_survivor = begun.as_ref().is_none_or(|journal| journal.stage < Stage::Made);
     let survivor = if needs_survivor { Some(Survivor::read(&dir.data())?) } else { None };

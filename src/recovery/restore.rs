@@ -11,6 +11,7 @@
 use std::path::{Path, PathBuf};
 
 use palisade_api::pki::{Authority, PkiError};
+use palisade_backup::{ca_files::NEXT, key_from_hex};
 use palisade_cli::commands::backups::RecoveryFile;
 use palisade_client::{
     context_file::{Context, Secret},
@@ -33,7 +34,6 @@ use crate::replica::{
     epoch::{Life, write_replicas},
     init::{InitError, NewReplica, check, claim, new_id},
     join::write_secret,
-    pki_files::NEXT,
 };
 
 /// What `restore` needs.
@@ -187,10 +187,6 @@ pub(crate) fn newer_state(
         own.lineage == head.lineage && (own.epoch, view.revision()) >= (head.epoch, head.revision)
     });
     if is_newer { Ok(view) } else { Err(RestoreError::NotNewer { path: path.to_owned() }) }
-}
-
-pub(super) fn key_from_hex(digits: &str) -> Option<BackupKey> {
-    Some(BackupKey::new(hex::decode(digits).ok()?.try_into().ok()?))
 }
 
 /// Reads the key in a `backup.key` or in a recovery file.

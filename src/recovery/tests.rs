@@ -33,19 +33,6 @@ fn no_cluster_is_created_if_its_token_cannot_be_saved() {
     restore(&options, kept).unwrap();
 }
 
-#[test]
-fn a_backup_without_a_thread_is_an_error() {
-    let home = tempfile::tempdir().unwrap();
-    let (dir, _) = backed_up(home.path());
-    let source =
-        Source::new(&dir, &Authority::load(&dir.pki("ca.pem"), &dir.pki("ca.key")).unwrap());
-    let head = source.head_of(Default::default(), vec![], 1).unwrap();
-    let draft = source::Draft { head, view: view(&dir), encryption: source.encryption().unwrap() };
-    let impossible = std::thread::Builder::new().stack_size(1 << 60);
-    let error = module::encoded(impossible, draft, true).err().unwrap();
-    assert_eq!(error.code, palisade_contract::Code::Unavailable);
-}
-
 fn replica(id: u16) -> NewReplica {
     NewReplica {
         id: id.into(),
@@ -88,7 +75,7 @@ fn backed_up(home: &Path) -> (ReplicaDir, RestoreOptions) {
     let dir = ReplicaDir::read(&made.replicas[0]).unwrap();
     let authority = Authority::load(&dir.pki("ca.pem"), &dir.pki("ca.key")).unwrap();
     let life = (dir.identity.cluster.clone(), dir.identity.lineage.clone(), 0);
-    let source = Source::new(&dir, &authority);
+    let source = dir.backup_source(&authority);
     let head = source.head_of(life, vec![], 1).unwrap();
     let file = home.join("a.backup");
     write_encrypted_backup(&file, head, &view(&dir), source.encryption().unwrap()).unwrap();

@@ -21,7 +21,7 @@ use crate::replica::{
     dir::{HistoryConfig, MemberConfig, ReplicaConfig, ReplicaDir},
     epoch::{encode, flush, io_error, write, write_dir},
     init::{InitError, NewReplica, claim},
-    pki_files, shared,
+    shared,
 };
 
 /// The files in `pki/` that all replicas share, in addition to the secret encryption keys.
@@ -154,7 +154,7 @@ pub(crate) fn listening(text: &str) -> Result<NewReplica, String> {
 }
 
 fn vault(dir: &ReplicaDir) -> Vault {
-    let names = SHARED.into_iter().chain(pki_files::NEXT);
+    let names = SHARED.into_iter().chain(palisade_backup::ca_files::NEXT);
     let paths: Vec<_> = names.map(|name| (name, dir.pki(name))).collect();
     let pki = dir.path.join("pki");
     std::sync::Arc::new(move || {

@@ -8,12 +8,10 @@
 //! - `KEEP-1` After a crash during a change, the next start finds matching certificates and keys, or finishes the
 //!   change: the new pair is complete on disk before either old file is overwritten.
 
-use std::{
-    fs, io,
-    path::{Path, PathBuf},
-};
+use std::{fs, io, path::PathBuf};
 
 use palisade_api::pki::{self, Authority, Identity, Material, PkiError};
+use palisade_backup::ca_files::{NEXT, next_in, plain};
 use palisade_cli::output::{Failure, Outcome};
 use rustls::pki_types::CertificateDer;
 
@@ -53,25 +51,6 @@ fn remove(dir: &ReplicaDir, names: &[&str]) -> Outcome {
     Ok(())
 }
 
-/// The files of the new CA during a rotation.
-pub(crate) const NEXT: [&str; 2] = ["next.pem", "next.key"];
-
-/// Reads the new CA's certificate and key from `pki`. `None` if either is missing.
-///
-/// # Errors
-/// A file cannot be read.
-pub(crate) fn next_in(pki: &Path) -> io::Result<Option<[String; 2]>> {
-    let mut texts = [String::new(), String::new()];
-    for (name, text) in NEXT.iter().zip(&mut texts) {
-        match fs::read_to_string(pki.join(name)) {
-            Ok(read) => *text = read,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(Some(texts))
-}
-
 /// The rotation's number and its new CA, if one is stored.
 pub(crate) fn next(dir: &ReplicaDir) -> Outcome<Option<(u64, Authority)>> {
     let read = next_in(&dir.path.join("pki"))
@@ -93,11 +72,6 @@ pub(crate) fn put_next(dir: &ReplicaDir, number: u64, cert_pem: &str, key_pem: &
 pub(crate) fn remove_next(dir: &ReplicaDir) -> Outcome {
     // The key is removed last. Either file alone is ignored.
     remove(dir, &NEXT)
-}
-
-/// A CA's certificate without what is written above it.
-pub(crate) fn plain(cert: &str) -> &str {
-    cert.find("-----BEGIN").and_then(|at| cert.get(at..)).unwrap_or(cert)
 }
 
 /// Makes the new CA the issuing one. `KEEP-1`: it is already stored in the `next` files.
@@ -166,6 +140,8 @@ pub(crate) fn own(dir: &ReplicaDir) -> Outcome<Identity> {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
     use crate::replica::init::{HEARTBEAT_MS, InitOptions, NODE_LOST_MS, NewReplica, init};
 

@@ -15,6 +15,7 @@ use palisade_api::{
     pki::{Authority, Identity as Certificate, Material},
 };
 use palisade_audit::key::ClusterSeal;
+use palisade_backup::Source;
 use palisade_capacity::plugins;
 use palisade_cli::output::{Exit, Failure, Outcome, failure::chain};
 use palisade_contract::{Context, Running};
@@ -31,7 +32,6 @@ use palisade_state::{Role, Rt, Store};
 use self::{history_port::ReplicaHistory, members::ReplicaMembers};
 use crate::{
     builder::{Assembled, Builder, Settings},
-    recovery::Source,
     replica::{
         dir::{DirError, ReplicaDir},
         init::NewReplica,
@@ -165,7 +165,7 @@ pub(crate) async fn run_with_roles(
         }
     }
     let mut material = load_pki(&dir)?;
-    let source = Source::new(&dir, &material.authority);
+    let source = dir.backup_source(&material.authority);
     let assembled = assemble(&options.builder, &dir, &source)?;
     let replica = start_replica(&dir, &material, &island, neighbours.clone()).await?;
     certificate::keep_current(&dir, &mut material, &replica, &neighbours)?;

@@ -98,7 +98,6 @@ mod support_bundle;
 mod take_over;
 mod tenants;
 mod terminal;
-mod tidy;
 mod tokens;
 mod transcript;
 mod tunnels;

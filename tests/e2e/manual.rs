@@ -3,14 +3,14 @@
 //! The code blocks of a page that are marked `sh test` run in order, in one shell that stops at the first failure. A
 //! block whose first line is a comment with a file name, such as `# web.yaml`, writes that file.
 
-#[path = "../product/manual/markdown.rs"]
+#[path = "../manual/markdown.rs"]
 #[expect(dead_code, reason = "the static checks use the rest")]
 mod markdown;
 
 use std::{fmt::Write, os::unix::fs::symlink, path::Path, process::Command};
 
 use markdown::{Block, Page};
-use palisade_test_support::has_programs;
+use palisade_test_support::{has_programs, root};
 use serde_json::{Value, json};
 
 use crate::support::{BINARY, Dev, Home, Slot, finish};
@@ -122,7 +122,7 @@ fn the_guides_run_and_their_specs_are_valid() {
         return;
     }
     let dev = Dev::start();
-    symlink(markdown::root().join("examples"), dev.home.path().join("examples")).unwrap();
+    symlink(root().join("examples"), dev.home.path().join("examples")).unwrap();
     symlink(dev.dir(), dev.home.path().join(".palisade-dev")).unwrap();
     let pages = markdown::pages();
     for page in pages.iter().filter(|page| page.path != QUICK_START) {

@@ -1,34 +1,23 @@
 //! The built-in modules fit together, and the documents generated from them are the committed ones.
 
-use std::time::Duration;
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use palisade::{
-    Builder,
-    builder::{Assembled, Settings},
-};
-use palisade_capacity::CapacityModule;
 use palisade_contract::{
-    Code, Context, Extension, Module, Result,
+    Context, Extension, Module,
     audit::{AuditBatch, AuditSink},
 };
+use palisade_test_support::root;
 use schemars::generate::SchemaSettings;
 
-fn assembled(builder: &Builder) -> Result<Assembled> {
-    builder.assemble(Settings {
-        bootstrap: None,
-        starts_network: false,
-        node_lost: Duration::from_secs(30),
-        backups: None,
-    })
-}
+use crate::world::{assembled, assembled_with};
 
 #[test]
 fn the_openapi_document_is_the_committed_one() {
-    let assembled = assembled(&Builder::new()).unwrap();
+    let assembled = assembled();
     let document = palisade_api::openapi::document(&assembled.registry);
     let text = serde_json::to_string_pretty(&document).unwrap() + "\n";
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/api/server/openapi.json");
+    let path = &root().join("api/server/openapi.json");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::write(path, &text).unwrap();
     }
@@ -42,7 +31,7 @@ fn the_openapi_document_is_the_committed_one() {
 /// The document describes how types are read. A generated client fails on a response that lacks a required field.
 #[test]
 fn no_response_omits_a_field_that_the_document_requires() {
-    let methods = assembled(&Builder::new()).unwrap().registry.methods();
+    let methods = assembled().registry.methods();
     let required = |settings: SchemaSettings| {
         let mut generator = settings.into_generator();
         for (method, _) in &methods {
@@ -65,7 +54,7 @@ fn no_response_omits_a_field_that_the_document_requires() {
 #[test]
 fn each_method_that_takes_a_task_is_known_to_admit_its_exemptions() {
     let mut takers = Vec::new();
-    for (method, _) in assembled(&Builder::new()).unwrap().registry.methods() {
+    for (method, _) in assembled().registry.methods() {
         let mut generator = SchemaSettings::draft2020_12().into_generator();
         (method.input)(&mut generator);
         if generator.definitions().contains_key("TaskSpec") {
@@ -88,9 +77,9 @@ fn each_method_that_takes_a_task_is_known_to_admit_its_exemptions() {
 
 #[test]
 fn the_method_table_is_the_committed_one() {
-    let registry = assembled(&Builder::new()).unwrap().registry;
+    let registry = assembled().registry;
     let text = palisade_api::methods::table(&registry);
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/api/server/methods.txt");
+    let path = &root().join("api/server/methods.txt");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::write(path, &text).unwrap();
     }
@@ -103,7 +92,7 @@ fn the_method_table_is_the_committed_one() {
 
 #[test]
 fn built_in_modules_are_in_their_order() {
-    let registry = assembled(&Builder::new()).unwrap().registry;
+    let registry = assembled().registry;
     let mut names: Vec<&str> = registry.modules().iter().map(|module| module.name()).collect();
     let mut order = palisade_builtin::ORDER.to_vec();
     names.retain(|name| order.contains(name));
@@ -150,23 +139,23 @@ impl Module for Sinking {
     }
 
     fn extensions(&self) -> Vec<Extension> {
-        vec![Extension::audit_sink("drain", "1", std::sync::Arc::new(Self))]
+        vec![Extension::audit_sink("drain", "1", Arc::new(Self))]
     }
 }
 
 #[test]
 fn where_a_module_has_an_audit_sink_there_is_one_that_fills_them() {
-    let registry = assembled(&Builder::new().module(Sinking)).unwrap().registry;
+    let registry = assembled_with(Arc::new(Sinking)).registry;
     let names: Vec<&str> = registry.modules().iter().map(|module| module.name()).collect();
     assert_eq!(names[names.len() - 2..], ["audit-sinks", "sinking"], "ORDER-1");
-    let bare = assembled(&Builder::new()).unwrap().registry;
+    let bare = assembled().registry;
     assert!(bare.modules().iter().all(|module| module.name() != "audit-sinks"));
 }
 
 #[test]
 fn every_table_of_the_sources_is_declared() {
-    let registry = assembled(&Builder::new().module(Sinking)).unwrap().registry;
-    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
+    let registry = assembled_with(Arc::new(Sinking)).registry;
+    let root = root();
     let mut found = vec![];
     for rooms in ["modules", "scheduler/src", "api", "libraries", "src"] {
         tables_below(&root.join(rooms), &mut found);
@@ -174,39 +163,4 @@ fn every_table_of_the_sources_is_declared() {
     found.sort();
     let declared: Vec<&str> = registry.tables().iter().copied().collect();
     assert_eq!(found, declared, "made in the sources, and declared by modules");
-}
-
-#[test]
-fn a_plugin_is_not_added_as_a_module() {
-    struct Acme;
-    impl Module for Acme {
-        fn name(&self) -> &'static str {
-            "acme-pets"
-        }
-        fn plugin(&self) -> Option<&'static str> {
-            Some("acme")
-        }
-    }
-    let error = Builder::new().module(Acme).check().unwrap_err();
-    assert_eq!(error.code, Code::InvalidConfig);
-    assert_eq!(error.detail, "module acme-pets: has a plugin id but was not added as a plugin");
-    assert!(Builder::new().plugin(Acme).check().is_ok());
-}
-
-#[test]
-fn a_module_without_an_id_is_no_plugin() {
-    let error = assembled(&Builder::new().plugin(CapacityModule)).err().unwrap();
-    assert_eq!(error.code, Code::InvalidConfig);
-    assert!(error.detail.contains("capacity"), "{error}");
-}
-
-#[test]
-fn a_module_that_is_there_twice_is_refused() {
-    let error = assembled(&Builder::new().module(CapacityModule)).err().unwrap();
-    assert!(error.detail.contains("registered twice"), "{error}");
-}
-
-#[test]
-fn the_declared_commands_of_built_in_modules_are_valid() {
-    Builder::new().check().unwrap();
 }

@@ -7,7 +7,9 @@ mod warnings;
 
 use std::{collections::BTreeSet, fs, path::Path};
 
-use super::workspace::{packages, sources};
+use palisade_test_support::{root, sources};
+
+use super::workspace::{contains, packages};
 
 /// A crate and everything that it links, as far as the workspace's manifests show.
 fn linked(packages: &[serde_json::Value], name: &str) -> BTreeSet<String> {
@@ -34,6 +36,7 @@ fn dependencies_point_one_way() {
         let name = package["name"].as_str().unwrap();
         let banned: &[&str] = match name {
             "palisade"
+            | "palisade-backup"
             | "palisade-chaos"
             | "palisade-chaos-bench"
             | "palisade-chaos-runtime"
@@ -46,7 +49,8 @@ fn dependencies_point_one_way() {
         };
         let linked = linked(&packages, name);
         let is_module = package["manifest_path"].as_str().unwrap().contains("/modules/");
-        if (is_module && name != "palisade-builtin") || name == "palisade-scheduler" {
+        let is_above_modules = ["palisade-backup", "palisade-builtin"].contains(&name);
+        if (is_module && !is_above_modules) || name == "palisade-scheduler" {
             assert!(!linked.contains("palisade-api"), "{name} links the server");
         }
         let direct = package["dependencies"].as_array().unwrap();
@@ -67,7 +71,7 @@ fn a_directory_links_no_directory_above_it() {
     let directory = |name: &str| {
         let package = packages.iter().find(|package| package["name"] == name)?;
         let path = Path::new(package["manifest_path"].as_str().unwrap());
-        let path = path.strip_prefix(env!("CARGO_MANIFEST_DIR")).unwrap();
+        let path = path.strip_prefix(root()).unwrap();
         Some(path.iter().next().unwrap().to_str().unwrap().to_owned())
     };
     for package in &packages {
@@ -86,7 +90,7 @@ fn a_directory_links_no_directory_above_it() {
 
 #[test]
 fn the_content_of_mounts_knows_no_driver() {
-    let content = Path::new(env!("CARGO_MANIFEST_DIR")).join("agent/src/driver/content");
+    let content = root().join("agent/src/driver/content");
     for file in sources(&content).into_iter().chain([content.with_extension("rs")]) {
         let code = product_code(&file);
         for root in ["driver::", "super::"] {
@@ -98,7 +102,7 @@ fn the_content_of_mounts_knows_no_driver() {
 
 #[test]
 fn the_state_machine_does_no_io() {
-    for path in sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("state/src")) {
+    for path in sources(&root().join("state/src")) {
         let code = fs::read_to_string(&path).unwrap();
         let words = ["fs::", "net::", "env::", "process::", "thread::", "SystemTime", "Instant"];
         assert_eq!(words.iter().find(|word| code.contains(**word)), None, "{}", path.display());
@@ -114,7 +118,7 @@ fn strings_after<'a>(code: &'a str, start: &'a str) -> impl Iterator<Item = &'a 
 
 #[test]
 fn only_the_documented_files_hold_the_name_of_another_crates_table() {
-    let (root, mut found) = (Path::new(env!("CARGO_MANIFEST_DIR")), BTreeSet::new());
+    let (root, mut found) = (root(), BTreeSet::new());
     let tables = crate::world::World::new().registry.tables().clone();
     let modules = fs::read_dir(root.join("modules")).unwrap().map(|entry| entry.unwrap().path());
     for dir in modules.chain([root.join("api/server"), root.join("scheduler")]) {
@@ -185,7 +189,7 @@ fn only_the_trash_deletes_the_data_of_volumes() {
         ),
         ("watchdog.rs", 1, "a watchdog's record"),
     ];
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("agent/src");
+    let root = root().join("agent/src");
     for file in sources(&root) {
         let code = fs::read_to_string(&file).unwrap();
         let code = code.split("mod tests {").next().unwrap();
@@ -237,7 +241,7 @@ fn the_agents_modules_import_each_other_one_way() {
         Vec::from_iter(top_level_names("crate::{a::{x, y}, b,}; crate::c()", "crate::")),
         ["a", "b", "c"]
     );
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("agent/src");
+    let root = root().join("agent/src");
     for layer in &layers {
         let module = root.join(layer);
         assert!(module.is_dir() || module.with_extension("rs").is_file(), "{layer} is not a layer");
@@ -265,7 +269,7 @@ fn the_agents_modules_import_each_other_one_way() {
 
 #[test]
 fn the_map_puts_every_api_crate_library_and_module_in_a_group() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = root();
     let map = fs::read_to_string(root.join("ARCHITECTURE.md")).unwrap();
     let groups = [
         ("api", "### The crates in `api`"),
@@ -287,10 +291,10 @@ fn the_map_puts_every_api_crate_library_and_module_in_a_group() {
 
 #[test]
 fn the_strings_of_the_node_contract_are_in_one_place() {
-    let contract = Path::new(env!("CARGO_MANIFEST_DIR")).join("api/node-config/src");
+    let contract = root().join("api/node-config/src");
     let (wire, capabilities) = (contract.join("wire.rs"), contract.join("capability.rs"));
     // It lists what every agent advertises, and some of those names end like a driver's level.
-    let baseline = Path::new(env!("CARGO_MANIFEST_DIR")).join("agent/src/inventory.rs");
+    let baseline = root().join("agent/src/inventory.rs");
     let names = product_code(&capabilities);
     let names = strings_after(&names, "=>").map(|name| format!("\"{name}\""));
     let marks = [
@@ -312,7 +316,7 @@ fn the_strings_of_the_node_contract_are_in_one_place() {
             if !is_test && ![&wire, &capabilities, &baseline].contains(&&file) {
                 let code = product_code(&file);
                 assert_eq!(
-                    strings.iter().find(|one| code.contains(*one)),
+                    strings.iter().find(|one| contains(&code, one)),
                     None,
                     "{}",
                     file.display()

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use self::site::{MARKS, ROLES, Site, TENANT};
 
-const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/product/leaks/seen.txt");
+const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/leaks/seen.txt");
 
 const HEAD: &str = "\
 # Who sees which planted value in which method's response or error. Methods that write are called as dry runs.

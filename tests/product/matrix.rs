@@ -1,19 +1,18 @@
 //! Who may call what, of every method of the built-in modules: a golden file, written from the registry and from what
 //! the iam module says.
 
-use std::{fmt::Write, sync::Arc, time::Duration};
+use std::{fmt::Write, sync::Arc};
 
-use palisade::{Builder, builder::Settings};
 use palisade_contract::{Method, Principal, Registry, fields};
 use palisade_iam::{Iam, ROLES, Role};
 use palisade_state::{Store, memory::MemoryStore};
 use serde_json::{Value, json};
 
-const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/api/server/matrix.txt");
+const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../api/server/matrix.txt");
 
 const HEAD: &str = "\
 # Who may call which method, as the iam module says. Generated: a test fails when it drifts; look at who may do what
-# now, and run `cargo test -p palisade --test product matrix` with UPDATE_GOLDEN=1.
+# now, and run `tests/run --test product matrix` with UPDATE_GOLDEN=1.
 #
 # Under each role: whoever is bound to no tenant (any), and whoever is bound to one (bound).
 # c on what is the cluster's; t on a tenant's; o on what is of the own tenant; x on what is of another
@@ -43,13 +42,7 @@ const COLUMNS: [(Role, bool); 6] = [
 ];
 
 pub(super) fn registry() -> Registry {
-    let settings = Settings {
-        bootstrap: None,
-        starts_network: false,
-        node_lost: Duration::from_secs(30),
-        backups: None,
-    };
-    Builder::new().assemble(settings).unwrap().registry
+    crate::world::assembled().registry
 }
 
 /// Whether this role may call a method on what is of `owner`; `None`: there is no such call.

@@ -3,8 +3,9 @@
 //!
 //! `PALISADE_GOLDEN=write cargo test -p palisade --test product surface` writes the file if it is missing.
 
-use std::{collections::BTreeSet, fs, path::Path};
+use std::{collections::BTreeSet, fs};
 
+use palisade_test_support::root;
 use serde_json::Value;
 
 pub(crate) const LAST_RELEASE: &str = "tests/golden/surface-0.8.0.txt";
@@ -157,7 +158,7 @@ fn no_schema_is_a_numbered_duplicate() {
 #[test]
 fn callers_of_the_last_release_are_served_as_before() {
     let now = surface(&document());
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(LAST_RELEASE);
+    let file = root().join(LAST_RELEASE);
     if std::env::var_os("PALISADE_GOLDEN").is_some() && !file.exists() {
         let lines = now.there.iter().chain(&now.must);
         fs::write(&file, lines.map(|line| line.clone() + "\n").collect::<String>()).unwrap();

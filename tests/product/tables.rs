@@ -7,7 +7,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::Once,
 };
 
@@ -15,6 +15,7 @@ use palisade_audit::AuditSinks;
 use palisade_contract::{Module, Registry, node_spec::NODE_SPECS};
 use palisade_scheduler::migrate::LEDGER;
 use palisade_state::{Declared, cursor::CURSORS, roster};
+use palisade_test_support::root;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -51,7 +52,7 @@ struct Row {
 }
 
 fn golden(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name)
+    root().join("tests/golden").join(name)
 }
 
 /// All tables: those of modules, and the runtime's own.

@@ -1,6 +1,7 @@
 //! The test command and the gate's cache, on a crate of a few lines. Neither may pass code that fails.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
     os::unix::fs::symlink,
     path::Path,
@@ -8,9 +9,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use palisade_test_support::{Need, has_programs};
-
-const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+use palisade_test_support::{Need, has_programs, root};
 
 /// Writes a file that is older than any build, as in a checkout from long ago.
 fn write_old(dir: &Path, name: &str, text: &str) {
@@ -47,7 +46,7 @@ fn the_cache_is_reused_by_content_and_never_stale() {
     }
     let (checkout, mirror) = (small_crate(), tempfile::tempdir().unwrap());
     let (checkout, mirror) = (checkout.path(), mirror.path());
-    let copy = |from, to| run(Command::new(format!("{ROOT}/.ci/mirror")).args([from, to]));
+    let copy = |from, to| run(Command::new(root().join(".ci/mirror")).args([from, to]));
     let prints = |word: &str, compiles: bool| {
         assert_eq!(copy(checkout, mirror).0, 0);
         let (_, out) =
@@ -99,12 +98,72 @@ fn the_test_command_fails_unless_tests_ran_and_passed() {
         ("-- passes dies", 1, "small/other exited with status 3"),
         ("-- passes leaves", 1, "before all tests had run"),
         ("mistyped", 1, "no test ran"),
-        ("-p mistyped", 2, "no crate named mistyped"),
+        ("-p mistyped", 101, "mistyped"),
     ] {
         let out =
             run(Command::new("python3").arg(dir.path().join("tests/run")).args(args.split(' ')));
         assert!(out.0 == code && out.1.contains(words), "{args}: {out:?}");
     }
+}
+
+/// A workspace with the test command, this selection, and two crates whose tests pass.
+fn two_crates(selection: &str) -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path();
+    write_old(
+        root,
+        "Cargo.toml",
+        "[workspace]\nresolver = '3'\nmembers = ['one', 'other', 'features']",
+    );
+    for (folder, name) in [("one", "one"), ("other", "other"), ("features", "palisade-features")] {
+        let manifest =
+            format!("[package]\nname = '{name}'\nedition = '2024'\n[lib]\ndoctest = false");
+        write_old(root, &format!("{folder}/Cargo.toml"), &manifest);
+    }
+    write_old(
+        root,
+        "one/src/lib.rs",
+        "#[test] fn slow() {} #[test] fn slow_journey() {} #[test] fn quick() {}",
+    );
+    write_old(root, "other/src/lib.rs", "#[test] fn unlisted() {}");
+    write_old(root, "features/src/lib.rs", "");
+    write_old(root, "tests/run", include_str!("../run"));
+    write_old(root, "tests/selection.txt", selection);
+    dir
+}
+
+#[test]
+fn each_test_runs_in_exactly_one_part_and_whenever_it_is_named() {
+    if !has_programs(&["python3"]) {
+        return;
+    }
+    let dir = two_crates("rest one slow*  # a comment\nfirst one slow_journey\n");
+    let tests_run =
+        |args: &[&str]| run(Command::new("python3").arg(dir.path().join("tests/run")).args(args));
+    let passed = |args: &[&str]| {
+        let (code, out) = tests_run(args);
+        assert_eq!(code, 0, "{out}");
+        let names =
+            out.lines().filter_map(|line| line.strip_prefix("test ")?.split_once(" ... ok"));
+        (BTreeSet::from_iter(names.map(|(name, _)| name.to_owned())), out)
+    };
+
+    let (names, out) = passed(&["-p", "one"]);
+    assert_eq!(Vec::from_iter(names), ["quick", "slow", "slow_journey"]);
+    assert!(!out.contains("Compiling other"), "{out}");
+
+    let (names, out) = passed(&["--offline"]);
+    assert_eq!(Vec::from_iter(names), ["quick", "slow_journey", "unlisted"]);
+    assert!(
+        out.contains("left out: 1 slow tests, which `tests/run --rest` runs\n      1  one\n"),
+        "{out}"
+    );
+    assert_eq!(Vec::from_iter(passed(&["--rest"]).0), ["slow"]);
+    assert_eq!(Vec::from_iter(passed(&["slow"]).0), ["slow", "slow_journey"]);
+
+    write_old(dir.path(), "tests/selection.txt", "first one renamed\n");
+    let (code, out) = tests_run(&[]);
+    assert!(code == 1 && out.contains("one has no test renamed"), "{out}");
 }
 
 #[test]

@@ -1,16 +1,24 @@
 //! The workspace's manifests and source files.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{collections::BTreeSet, fs, path::Path, process::Command};
 
+use palisade_test_support::sources;
 use serde_json::Value;
 
 /// Packages that only test or demonstrate the product.
-const NOT_PRODUCT: [&str; 4] =
-    ["palisade-fuzz", "palisade-protocols", "palisade-test-support", "plugin-widgets"];
+const NOT_PRODUCT: [&str; 6] = [
+    "palisade-features",
+    "palisade-fuzz",
+    "palisade-product-tests",
+    "palisade-protocols",
+    "palisade-test-support",
+    "plugin-widgets",
+];
+
+/// As `str::contains`, which is too slow for all of the sources in a crate that is not optimised.
+pub(crate) fn contains(text: &str, word: &str) -> bool {
+    memchr::memmem::find(text.as_bytes(), word.as_bytes()).is_some()
+}
 
 /// The workspace's packages, apart from those.
 pub(crate) fn packages() -> Vec<Value> {
@@ -38,13 +46,6 @@ fn sled_is_built_without_the_metrics_that_crash_on_basic_virtual_cpus() {
     );
 }
 
-pub(crate) fn sources(dir: &Path) -> Vec<PathBuf> {
-    let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    let paths = paths.filter(|path| path.file_stem().is_some_and(|stem| stem != "tests"));
-    let files = paths.flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] });
-    files.filter(|path| path.extension().is_some_and(|extension| extension == "rs")).collect()
-}
-
 #[test]
 fn a_library_whose_tests_are_switched_off_has_none() {
     for package in packages() {
@@ -58,4 +59,26 @@ fn a_library_whose_tests_are_switched_off_has_none() {
             }
         }
     }
+}
+
+/// Each package that a command with these arguments can build, with its features.
+fn with_features(selection: &[&str]) -> BTreeSet<String> {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["tree", "--offline", "--prefix=none", "--format={p} {f}"]).args(selection);
+    let output = cargo.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let lines = String::from_utf8(output.stdout).unwrap();
+    lines.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+}
+
+#[test]
+fn the_tests_of_one_crate_build_no_dependency_again() {
+    let whole = with_features(&["--workspace"]);
+    let single = with_features(&["-p", "palisade-state", "-p", "palisade-features"]);
+    assert!(single.iter().any(|line| line.starts_with("tokio ")), "{single:?}");
+    let other = Vec::from_iter(single.difference(&whole));
+    assert!(
+        other.is_empty(),
+        "add the crate that gives {other:?} more features to tests/features/Cargo.toml"
+    );
 }

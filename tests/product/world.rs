@@ -9,17 +9,17 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use futures::{executor::block_on, future::ready};
-use palisade::{Builder, builder::Settings};
 use palisade_api::{
     GatewayOptions, LocalApi, LocalOptions,
     envelope::{CallOptions, Caller, Reply},
     pki::{Authority, Identity},
 };
 use palisade_audit::key::ClusterSeal;
-use palisade_builtin::Assembled;
+use palisade_backup::Backups;
+use palisade_builtin::{Assembled, Settings};
 use palisade_contract::{
-    CommandRequest, Context, NodeId, Principal, ReconcileContext, Registry, Result, SessionId,
-    When,
+    CommandRequest, Context, Module, NodeId, Principal, ReconcileContext, Registry, Result,
+    SessionId, When,
     lifecycle::Running,
     module::Run,
     node::{HostFacts, NodeSession, NodeStatus},
@@ -97,15 +97,29 @@ pub fn requester() -> Caller {
     Caller::Internal(Principal { name: "user/admin".to_owned(), roles, tenant: String::new() })
 }
 
+/// The modules of the binary that have methods or tables.
+pub fn assembled() -> Assembled {
+    assemble(Vec::new())
+}
+
+pub fn assembled_with(module: Arc<dyn Module>) -> Assembled {
+    assemble(vec![module])
+}
+
+fn assemble(mut more: Vec<Arc<dyn Module>>) -> Assembled {
+    let settings = Settings {
+        version: env!("CARGO_PKG_VERSION"),
+        bootstrap: None,
+        starts_network: false,
+        node_lost: Duration::from_secs(30),
+    };
+    more.insert(0, Arc::new(Backups::new(None)));
+    palisade_builtin::assemble(settings, more).unwrap()
+}
+
 impl World {
     pub fn new() -> Self {
-        let settings = Settings {
-            bootstrap: None,
-            starts_network: false,
-            node_lost: Duration::from_secs(30),
-            backups: None,
-        };
-        let Assembled { registry, server } = Builder::new().assemble(settings).unwrap();
+        let Assembled { registry, server } = assembled();
         let (store, rt) = (Arc::new(MemoryStore::default()), StepRuntime::new(7));
         let cx = Context::new(rt.clone(), store.clone()).with_registry(&registry);
         cx.ports.history.fill(Arc::new(Still(store.clone()))).unwrap();

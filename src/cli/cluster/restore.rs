@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use palisade_backup::Location;
 use palisade_cli::{
     commands::backups::RecoveryFile,
     context_setting::forget_route,
@@ -17,9 +18,7 @@ use super::{
     backup::{self, Protection},
 };
 use crate::{
-    recovery::{
-        RestoreError, RestoreOptions, Restored, location::Location, newer_state, restore_from,
-    },
+    recovery::{RestoreError, RestoreOptions, Restored, newer_state, restore_from},
     replica::init::{HEARTBEAT_MS, NODE_LOST_MS, NewReplica},
 };
 

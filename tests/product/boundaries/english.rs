@@ -142,7 +142,7 @@ fn only_released_modules_parse_our_own_text() {
     for package in packages() {
         let dir = Path::new(package["manifest_path"].as_str().unwrap()).with_file_name("src");
         for file in sources(&dir) {
-            let path = file.strip_prefix(env!("CARGO_MANIFEST_DIR")).unwrap().to_str().unwrap();
+            let path = file.strip_prefix(root()).unwrap().to_str().unwrap();
             let is_for_tests = ["chaos/", "tests", "testing", "emulator"];
             if !is_for_tests.iter().any(|part| path.contains(part)) {
                 files.push((path.to_owned(), product_code(&file)));

@@ -22,7 +22,7 @@ const ALLOWED: [(&str, &str); 14] = [
 
 /// The product code of the replica, by path, without whitespace so that line breaks hide nothing.
 pub(super) fn replica_code() -> Vec<(String, String)> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = root();
     let dirs = ["api/contract", "api/server", "modules", "scheduler", "src"];
     let files = dirs.into_iter().flat_map(|dir| sources(&root.join(dir)));
     files

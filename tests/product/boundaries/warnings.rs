@@ -1,12 +1,12 @@
 //! Each warning says whether it is harmless (`WARN-1`).
 
-use std::{fs, path::Path};
+use std::fs;
 
-use crate::workspace::sources;
+use palisade_test_support::{root, sources};
 
 /// The files below these directories whose code, without tests and white space, contains a text.
 fn containing(directories: &[&str], text: &str) -> Vec<String> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = root();
     let mut found = Vec::new();
     for file in directories.iter().flat_map(|directory| sources(&root.join(directory))) {
         let source = fs::read_to_string(&file).unwrap();

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use palisade_api::envelope::CallOptions;
 use palisade_contract::{Method, MethodKind};
+use palisade_test_support::root;
 use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -80,8 +81,7 @@ fn what_a_client_needs_is_always_written_and_was_in_the_last_release() {
     let all = Vec::from_iter(endpoints(world).map(|method| method.output));
     assert_eq!(not_always_written(&all), [], "add #[serde(default)]");
 
-    let surface =
-        std::fs::read_to_string(format!("{}/{LAST_RELEASE}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+    let surface = std::fs::read_to_string(root().join(LAST_RELEASE)).unwrap();
     let existed = |method: &Method| surface.contains(&format!(" is \"{}\"\n", method.full_name()));
     let released = Vec::from_iter(endpoints(world).filter(existed).map(|method| method.output));
     assert!(released.len() > 50, "{}", released.len());

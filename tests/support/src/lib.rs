@@ -7,6 +7,7 @@
 //! | to wait for a real process | [`until`] |
 //! | an HTTP server to stand in for another service | [`serve_http`] |
 //! | to compare a response type with the server's schema | [`OpenApi`] |
+//! | the files of the checkout | [`root`], [`sources`] |
 //! | something that a machine may lack | [`has_programs`], [`has_root`], [`has`], [`skip`] |
 #![allow(
     clippy::unwrap_used,
@@ -15,6 +16,7 @@
     reason = "fixtures over real time and real sockets, which fail by panicking"
 )]
 
+mod checkout;
 mod claim;
 mod http;
 mod network;
@@ -22,6 +24,7 @@ mod ports;
 mod schema;
 mod wait;
 
+pub use checkout::{root, sources};
 pub use claim::Claim;
 pub use http::{Request, serve_http};
 pub use network::{Bridge, Network};

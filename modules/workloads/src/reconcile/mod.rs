@@ -35,7 +35,7 @@ use crate::{
     ops::templates::Chain,
     outage, places,
     plan::{
-        Action, BATCH_MAX, Cluster, Input, Job, ReconcilePlan,
+        Action, BATCH_MAX, Input, Job, ReconcilePlan,
         demand::{demand, rules},
         plan,
     },

@@ -3,12 +3,12 @@
 use std::{collections::BTreeMap, fmt::Write, fs};
 
 use clap::{Arg, Command};
+use palisade_test_support::root;
 
 use super::{cell, golden, markdown};
 
 const DIR: &str = "docs/reference/commands";
-const NOTICE: &str =
-    "<!-- Generated from the help text by tests/product/manual/cli_reference.rs. -->\n\n";
+const NOTICE: &str = "<!-- Generated from the help text by tests/manual/cli_reference.rs. -->\n\n";
 
 fn visible(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|sub| !sub.is_hide_set() && sub.get_name() != "help")
@@ -109,6 +109,6 @@ fn the_command_reference_is_current() {
     for path in markdown::files(DIR, ".md").iter().filter(|path| !pages.contains_key(*path)) {
         let is_updating = std::env::var_os("UPDATE_GOLDEN").is_some();
         assert!(is_updating, "{path} describes no command: run this test with UPDATE_GOLDEN=1");
-        fs::remove_file(markdown::root().join(path)).unwrap();
+        fs::remove_file(root().join(path)).unwrap();
     }
 }

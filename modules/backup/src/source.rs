@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, PoisonError, RwLock},
 };
 
-use palisade_api::pki::{Authority, ca_of, certificates_of};
+use palisade_certs::{Authority, ca_of, certificates_of};
 use palisade_client::edge;
 use palisade_raft::backup::{
     BackupError, BackupHead, BackupKey, BackupMember, Encryption, Info, write_encrypted_backup,
@@ -14,10 +14,7 @@ use palisade_raft::backup::{
 use palisade_secrets::keyring;
 use palisade_state::{View, command::FORMAT, port::ClusterStatus};
 
-use crate::replica::{
-    dir::{BackupConfig, ReplicaDir},
-    pki_files,
-};
+use crate::{ca_files, config::BackupConfig};
 
 /// A replica's keys and settings for creating backups. Cheap to clone.
 #[derive(Clone)]
@@ -59,6 +56,12 @@ impl Draft {
     }
 }
 
+/// Reads a backup key from its hexadecimal digits.
+#[must_use]
+pub fn key_from_hex(digits: &str) -> Option<BackupKey> {
+    Some(BackupKey::new(hex::decode(digits).ok()?.try_into().ok()?))
+}
+
 /// A CA as PEM. Secret.
 struct Ca {
     cert: String,
@@ -80,17 +83,22 @@ impl fmt::Debug for Source {
 }
 
 impl Source {
-    /// The backup source of this replica.
+    /// The backup source of the replica in `dir`. With `requires_encryption`, it refuses an unencrypted backup.
     #[must_use]
-    pub fn new(dir: &ReplicaDir, authority: &Authority) -> Self {
+    pub fn new(
+        dir: &Path,
+        authority: &Authority,
+        schedule: Option<BackupConfig>,
+        requires_encryption: bool,
+    ) -> Self {
         Self {
             ca: Arc::new(RwLock::new((authority.cert_pem().to_owned(), authority.key_pem()))),
-            key_file: dir.pki("backup.key"),
+            key_file: dir.join("pki/backup.key"),
             key: None,
-            pki: dir.path.join("pki"),
-            schedule: dir.config.backup.clone(),
-            scratch: dir.path.join("scheduled.backup"),
-            requires_encryption: dir.config.api.require_encrypted_backups,
+            pki: dir.join("pki"),
+            schedule,
+            scratch: dir.join("scheduled.backup"),
+            requires_encryption,
         }
     }
 
@@ -104,7 +112,7 @@ impl Source {
     }
 
     /// Sets the CA for future backups, in all clones of this source.
-    pub(crate) fn replace(&self, authority: &Authority) {
+    pub fn replace(&self, authority: &Authority) {
         let new = (authority.cert_pem().to_owned(), authority.key_pem());
         *self.ca.write().unwrap_or_else(PoisonError::into_inner) = new;
     }
@@ -131,7 +139,7 @@ impl Source {
     ///
     /// # Errors
     /// The backup key cannot be read.
-    pub(crate) fn encryption(&self) -> Result<Encryption, BackupError> {
+    pub fn encryption(&self) -> Result<Encryption, BackupError> {
         Ok(Encryption::new(self.key()?, edge::random_bytes()))
     }
 
@@ -197,7 +205,7 @@ impl Source {
     ///
     /// # Errors
     /// As [`Source::head`].
-    pub(crate) fn head_of(
+    pub fn head_of(
         &self,
         (cluster, lineage, epoch): (String, String, u64),
         members: Vec<BackupMember>,
@@ -215,7 +223,7 @@ impl Source {
     /// The CA of this replica, and the one that is to replace it.
     fn authorities(&self) -> Result<(Ca, Option<Ca>), BackupError> {
         let (cert, key) = self.ca.read().unwrap_or_else(PoisonError::into_inner).clone();
-        let next = pki_files::next_in(&self.pki).map_err(self.unread())?;
+        let next = ca_files::next_in(&self.pki).map_err(self.unread())?;
         Ok((Ca { cert, key }, next.map(|[cert, key]| Ca { cert, key })))
     }
 
@@ -234,7 +242,7 @@ impl Source {
         };
         let secret_keys = files.iter().map(seal).collect::<Result<Vec<_>, _>>()?;
         let next = next.into_iter().flat_map(|next| [next.cert, next.key]);
-        let next = pki_files::NEXT.into_iter().zip(next);
+        let next = ca_files::NEXT.into_iter().zip(next);
         let next: Vec<_> = next.map(|(name, text)| (name.to_owned(), text.into_bytes())).collect();
         let next_ca = next.iter().map(seal).collect::<Result<Vec<_>, _>>()?;
         Ok(BackupHead {
@@ -249,7 +257,7 @@ impl Source {
             entry_format: FORMAT,
             tables: Default::default(),
             members,
-            ca_pem: pki_files::plain(&ca.cert).to_owned(),
+            ca_pem: ca_files::plain(&ca.cert).to_owned(),
             ca_key,
             secret_keys,
             next_ca,

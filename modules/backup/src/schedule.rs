@@ -11,8 +11,7 @@ use std::{
 };
 
 use futures::future::BoxFuture;
-use palisade_cli::output::failure::chain;
-use palisade_client::edge;
+use palisade_client::{chain, edge};
 use palisade_contract::{
     Code, Context, Error, Finding, Periodic, ReconcileContext, Reconciler, Result, Run, Severity,
     ShardBy,
@@ -24,7 +23,7 @@ use palisade_state::{Table, View};
 use serde::{Deserialize, Serialize};
 
 use super::{Source, s3, setting::Status, source::Draft};
-use crate::replica::dir::{BackupConfig, S3Config};
+use crate::config::{BackupConfig, S3Config};
 
 /// How often to check whether a backup is due.
 const LOOK_EVERY: Duration = Duration::from_secs(30);

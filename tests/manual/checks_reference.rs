@@ -3,9 +3,7 @@
 use std::{collections::BTreeSet, fs};
 
 use palisade_contract::doctor::{CHECKS, Check, Source};
-
-use super::markdown::root;
-use crate::workspace::sources;
+use palisade_test_support::{root, sources};
 
 const HEAD: &str = "\
 <!-- Generated from api/contract/src/doctor/checks.rs. Do not edit. -->
@@ -62,8 +60,7 @@ fn names_in_source() -> BTreeSet<String> {
         !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-')
     };
     let mut names = BTreeSet::new();
-    for dir in ["api/contract/src", "api/server/src", "cli/src/commands", "modules", "src/recovery"]
-    {
+    for dir in ["api/contract/src", "api/server/src", "cli/src/commands", "modules"] {
         for file in sources(&root().join(dir)) {
             let (path, code) = (file.to_string_lossy(), fs::read_to_string(&file).unwrap());
             let code = code.split("mod tests {").next().unwrap();

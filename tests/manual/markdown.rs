@@ -1,6 +1,8 @@
 //! Reads the Markdown pages of the repository, split into prose and fenced code blocks.
 
-use std::{fs, path::Path};
+use std::fs;
+
+use palisade_test_support::root;
 
 pub struct Page {
     /// Relative to the repository.
@@ -16,10 +18,6 @@ pub struct Block {
     /// What follows the opening fence, such as `yaml` or `sh test`.
     pub info: String,
     pub text: String,
-}
-
-pub fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
 /// The files below `dir` whose names end with `suffix`, without hidden and build directories.

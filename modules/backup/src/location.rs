@@ -6,8 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use palisade_cli::output::failure::chain;
-use palisade_client::edge;
+use palisade_client::{chain, edge};
 use palisade_contract::Result;
 use palisade_raft::backup::Info;
 use palisade_s3::Credentials;
@@ -17,7 +16,7 @@ use super::{
     schedule::{END, failed_with, is_scheduled, write_one},
     source::Draft,
 };
-use crate::replica::dir::S3Config;
+use crate::config::S3Config;
 
 /// The store's other directories are those of tenants, and none can have this name.
 const DIRECTORY: &str = "_state";
@@ -25,10 +24,14 @@ const DIRECTORY: &str = "_state";
 const KEPT: u32 = 30;
 
 /// A store's URL, and its credentials if it is a bucket.
-pub(crate) struct Location<'a> {
+pub struct Location<'a> {
+    /// A directory, or `s3:` and the URL of a bucket.
     pub url: &'a str,
+    /// The bucket's region. Empty for the default.
     pub region: &'a str,
+    /// The id of the bucket's access key.
     pub access_key_id: &'a str,
+    /// That key's secret.
     pub secret_access_key: &'a str,
 }
 
@@ -87,7 +90,7 @@ impl Location<'_> {
     }
 
     /// The names of all clusters' backups.
-    pub(crate) async fn names(&self) -> Result<Vec<String>> {
+    pub async fn names(&self) -> Result<Vec<String>> {
         let bucket = self.bucket()?;
         if let Some(bucket) = bucket {
             let objects = bucket.list_where("", &|name| !name.contains('/')).await;
@@ -113,7 +116,7 @@ impl Location<'_> {
     }
 
     /// The file with the newest backup of a lineage, if there is one. One in a bucket is saved in `downloads`.
-    pub(crate) async fn newest(&self, lineage: &str, downloads: &Path) -> Result<Option<PathBuf>> {
+    pub async fn newest(&self, lineage: &str, downloads: &Path) -> Result<Option<PathBuf>> {
         let names = self.names().await?;
         let Some(name) = newest_of(&names, lineage)? else { return Ok(None) };
         let Some(bucket) = self.bucket()? else {

@@ -3,7 +3,7 @@
 use std::{sync::Arc, thread};
 
 use futures::future::BoxFuture;
-use palisade_cli::output::failure::chain;
+use palisade_client::chain;
 use palisade_contract::{
     Catalog, Check, Code, Context, Error, Finding, Method, MethodContext, Module, Nothing,
     Problems, Reconciler, Resource, Result, Severity, Verb, api, method::ByteStream,
@@ -29,14 +29,14 @@ const RISKS_READ: &str = "compute:risks:read";
 const WAITING_MAX: usize = 4;
 
 /// The module `backup`.
-pub(crate) struct Backups {
+pub struct Backups {
     source: Option<Source>,
 }
 
 impl Backups {
     /// The module; without a source it makes no backup.
     #[must_use]
-    pub(crate) fn new(source: Option<Source>) -> Self {
+    pub fn new(source: Option<Source>) -> Self {
         Self { source }
     }
 }
@@ -96,7 +96,7 @@ fn unencrypted_refused() -> Error {
 }
 
 /// Encodes on a thread of its own, as fast as the reader takes it.
-pub(super) fn encoded(
+fn encoded(
     thread: thread::Builder,
     Draft { head, view, encryption }: Draft,
     is_encrypted: bool,
@@ -238,5 +238,18 @@ impl Module for Backups {
             count: None,
         });
         Ok(found)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::s3::tests::{draft, large_view};
+
+    #[test]
+    fn a_backup_without_a_thread_is_an_error() {
+        let impossible = thread::Builder::new().stack_size(1 << 60);
+        let error = encoded(impossible, draft(1, large_view(0)), true).err().unwrap();
+        assert_eq!(error.code, Code::Unavailable);
     }
 }

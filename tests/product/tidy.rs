@@ -2,14 +2,16 @@
 
 use std::{fs, path::Path, process::Command};
 
-use palisade_test_support::has_programs;
+use palisade_test_support::{has_programs, root};
+
+use crate::workspace::contains;
 
 const LINES_MAX: usize = 800;
 
 /// The text files that Git tracks, with their content. A copy without `.git` counts those that it would not ignore.
 fn tracked() -> Vec<(String, String)> {
-    let root = env!("CARGO_MANIFEST_DIR");
-    let mut out = Command::new("git").args(["-C", root, "ls-files", "-z"]).output().unwrap();
+    let root = root();
+    let mut out = Command::new("git").args(["ls-files", "-z"]).current_dir(root).output().unwrap();
     if !out.status.success() {
         let empty = tempfile::tempdir().unwrap();
         let script = "git init -q && git ls-files -z --others --exclude-standard";
@@ -25,7 +27,7 @@ fn tracked() -> Vec<(String, String)> {
         if name.contains("/golden/") || name.contains("/vendor/") {
             return None;
         }
-        let text = fs::read_to_string(Path::new(root).join(name)).ok()?;
+        let text = fs::read_to_string(root.join(name)).ok()?;
         Some((name.to_owned(), text))
     };
     names.split('\0').filter(|name| !name.is_empty()).filter_map(read).collect()
@@ -49,6 +51,10 @@ fn every(look: impl Fn(&str, &str) -> Vec<String>) {
 /// The lines in which one of these stands. The words are put together by the caller, so that this
 /// file does not find itself.
 fn lines_with(text: &str, words: &[String]) -> Vec<String> {
+    if !words.iter().any(|word| contains(text, word)) {
+        return Vec::new();
+    }
+
     let numbered = text.lines().enumerate();
     let found = numbered.filter(|(_, line)| words.iter().any(|word| line.contains(word)));
     found.map(|(at, line)| format!("line {}: {}", at + 1, line.trim())).collect()

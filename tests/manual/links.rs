@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeMap, fs, path::Path};
 
-use super::markdown::{Page, files, pages, root};
+use palisade_test_support::root;
+
+use super::markdown::{Page, files, pages};
 
 /// The directories that a path in backticks can start with.
 const SOURCE_DIRS: [&str; 15] = [
@@ -116,7 +118,7 @@ fn the_index_lists_every_page() {
 fn pages_named_in_hints_and_comments_exist() {
     let mut problems = Vec::new();
     for file in [".rs", ".service"].iter().flat_map(|suffix| files("", suffix)) {
-        if file.starts_with("tests/product/manual") {
+        if file.starts_with("tests/manual") {
             continue;
         }
         let text = fs::read_to_string(root().join(&file)).unwrap();

@@ -368,7 +368,7 @@ impl World {
     /// A failure's message, which must contain no secret.
     #[track_caller]
     fn said(failed: Result<(String, Info)>) -> String {
-        let text = palisade_cli::output::failure::chain(&failed.unwrap_err());
+        let text = palisade_client::chain(&failed.unwrap_err());
         for secret in [SECRET, "the-key", "X-Amz", "Signature="] {
             assert!(!text.contains(secret), "S3-1: {text}");
         }
@@ -381,7 +381,7 @@ fn view() -> View {
 }
 
 /// A state of about this many MiB.
-pub(super) fn large_view(mib: u64) -> View {
+pub(crate) fn large_view(mib: u64) -> View {
     static ROWS: Table<u64, String> = Table::new("rows", &[]);
     let store = MemoryStore::default();
     for row in 0..mib * 4 {
@@ -397,7 +397,7 @@ pub(super) fn key() -> BackupKey {
     BackupKey::new([7; 32])
 }
 
-pub(super) fn draft(created_ms: u64, view: View) -> Draft {
+pub(crate) fn draft(created_ms: u64, view: View) -> Draft {
     Draft { head: head(created_ms), view, encryption: Encryption::new(key(), edge::random_bytes()) }
 }
 
@@ -541,7 +541,7 @@ async fn the_newest_backup_of_a_lineage_is_downloaded_from_a_stores_url() {
         let object = format!("prod/_state/{}", file_name(lineage, created_ms));
         held(&world.server.objects).insert(object, text.into());
     }
-    let location = crate::recovery::location::Location {
+    let location = crate::location::Location {
         url: &format!("s3:{}/kept/prod/", world.config.endpoint),
         region: "",
         access_key_id: "the-key",

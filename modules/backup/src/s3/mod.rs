@@ -22,7 +22,7 @@ use super::{
     schedule::{END, file_name, is_scheduled},
     source::Draft,
 };
-use crate::replica::dir::S3Config;
+use crate::config::S3Config;
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 const PART_SIZE_VARIABLE: &str = "PALISADE_S3_PART_SIZE";
@@ -288,4 +288,4 @@ impl Store {
 #[cfg(test)]
 mod seaweed_tests;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -2,11 +2,12 @@
 
 use std::{fmt::Write, fs};
 
-use super::{cell, golden, markdown::root};
-use crate::workspace::sources;
+use palisade_test_support::{root, sources};
+
+use super::{cell, golden};
 
 const HEAD: &str = "\
-<!-- Generated from the headers of the source files by tests/product/manual/invariants.rs. -->
+<!-- Generated from the headers of the source files by tests/manual/invariants.rs. -->
 # Invariants
 
 Each invariant is stated in full at the top of the file that maintains it, and this index has its first sentence. Find the

@@ -2,14 +2,14 @@
 
 use std::{fmt::Write, fs};
 
+use palisade_test_support::root;
 use schemars::generate::SchemaSettings;
 use serde_json::{Value, json};
 
-use super::{cell, golden, markdown};
+use super::{cell, golden};
 
 const PAGE: &str = "docs/reference/workload-spec.md";
-const BEGIN: &str =
-    "<!-- Generated from the spec's types by tests/product/manual/spec_reference.rs. -->\n";
+const BEGIN: &str = "<!-- Generated from the spec's types by tests/manual/spec_reference.rs. -->\n";
 const END: &str = "<!-- End of the generated part. -->\n";
 
 /// The spec's schema with every type inlined, and the names of the fields that are only reserved.
@@ -170,7 +170,7 @@ fn editor_schema() -> Value {
 
 #[test]
 fn the_field_tables_are_current() {
-    let page = fs::read_to_string(markdown::root().join(PAGE)).unwrap();
+    let page = fs::read_to_string(root().join(PAGE)).unwrap();
     let (before, after) = (page.split_once(BEGIN).unwrap().0, page.split_once(END).unwrap().1);
     golden(PAGE, &format!("{before}{BEGIN}{}{END}{after}", tables()));
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use palisade_cli::output::failure::chain;
+use palisade_client::chain;
 use palisade_contract::{
     Finding, ReconcileContext, Reconciler, Result, Run, Severity, ShardBy, time::rfc3339,
 };
@@ -17,8 +17,8 @@ use palisade_volumes::{
 use super::{
     Source,
     location::Location,
-    restore::key_from_hex,
     schedule::{RETRY_MS, SCHEDULED, Scheduled, failed_with},
+    source::key_from_hex,
 };
 
 /// How often to check whether a backup is due. A change of the setting does not wait for that.

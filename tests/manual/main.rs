@@ -1,5 +1,11 @@
 //! The manual is true: its links resolve, its commands parse and its generated pages are current.
 //! `tests/e2e/manual.rs` runs its examples.
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a failure here is the test's failure"
+)]
 
 mod checks_reference;
 mod cli_reference;
@@ -11,10 +17,12 @@ mod spec_reference;
 
 use std::fs;
 
+use palisade_test_support::root;
+
 /// Compares a generated file with `text`. With `UPDATE_GOLDEN` set, rewrites the file first.
 #[track_caller]
 fn golden(path: &str, text: &str) {
-    let file = markdown::root().join(path);
+    let file = root().join(path);
     let is_current = || fs::read_to_string(&file).is_ok_and(|committed| committed == text);
     if std::env::var_os("UPDATE_GOLDEN").is_some() && !is_current() {
         fs::create_dir_all(file.parent().unwrap()).unwrap();
