@@ -145,10 +145,7 @@ async fn without_its_engine_a_container_is_neither_healthy_nor_gone() {
     agent.forgets("damaged").await;
     let cleared = async || {
         let conditions = agent.snapshot().await.status.conditions;
-        conditions
-            .iter()
-            .all(|one| one.code == palisade_node_config::facts::CONDITION)
-            .then_some(())
+        conditions.iter().all(|one| !crate::support::is_problem(&one.code)).then_some(())
     };
     until("no condition", cleared).await;
     drop(agent);

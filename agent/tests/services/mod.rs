@@ -72,7 +72,7 @@ impl Agent {
     async fn reports(&self, parts: &[&str]) {
         until(&format!("the conditions {parts:?}"), async || {
             let mut found = self.handle.snapshot().await.status.conditions;
-            found.retain(|one| one.code != palisade_node_config::facts::CONDITION);
+            found.retain(|one| crate::support::is_problem(&one.code));
             let found: Vec<_> =
                 found.iter().map(|one| format!("{}: {}", one.code, one.message)).collect();
             let has = |part: &&str| found.iter().any(|text| text.contains(part));

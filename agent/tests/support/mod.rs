@@ -47,6 +47,12 @@ pub fn small_shim() -> ShimCommand {
     ShimCommand::current()
 }
 
+/// Whether a condition is more than a report. A node lists its images only if its test is the first to pull one.
+pub(crate) fn is_problem(code: &str) -> bool {
+    ![palisade_node_config::facts::CONDITION, palisade_node_config::images::CONDITION]
+        .contains(&code)
+}
+
 /// Polls until the condition returns a value.
 #[allow(clippy::disallowed_methods, reason = "a bounded poll on a condition, over real processes")]
 pub async fn until<T>(what: &str, mut condition: impl AsyncFnMut() -> Option<T>) -> T {
