@@ -152,18 +152,22 @@ fn each_test_runs_in_exactly_one_part_and_whenever_it_is_named() {
     assert_eq!(Vec::from_iter(names), ["quick", "slow", "slow_journey"]);
     assert!(!out.contains("Compiling other"), "{out}");
 
-    let (names, out) = passed(&["--offline"]);
+    let (names, out) = passed(&["-j", "1", "--no-fail-fast", "--", "--test-threads", "2"]);
     assert_eq!(Vec::from_iter(names), ["quick", "slow_journey", "unlisted"]);
     assert!(
         out.contains("left out: 1 slow tests, which `tests/run --rest` runs\n      1  one\n"),
         "{out}"
     );
-    assert_eq!(Vec::from_iter(passed(&["--rest"]).0), ["slow"]);
+    assert_eq!(Vec::from_iter(passed(&["--rest", "--", "--show-output"]).0), ["slow"]);
     assert_eq!(Vec::from_iter(passed(&["slow"]).0), ["slow", "slow_journey"]);
+    assert_eq!(
+        Vec::from_iter(passed(&["--lib", "journey", "unlisted"]).0),
+        ["slow_journey", "unlisted"]
+    );
 
     write_old(dir.path(), "tests/selection.txt", "first one renamed\n");
     let (code, out) = tests_run(&[]);
-    assert!(code == 1 && out.contains("one has no test renamed"), "{out}");
+    assert!(code == 1 && out.contains("selection.txt:1: one has no test renamed"), "{out}");
 }
 
 #[test]
