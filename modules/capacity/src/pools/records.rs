@@ -307,6 +307,7 @@ fn pending<'a>(
     let shares = shares(view, engine.mirror(view)?.pools.get(input.name.as_str()), None)?;
     Ok(Box::new(all.into_iter().zip(spots).map(move |(one, spot)| {
         let standing = standings.get(&spot);
+        let rule = standing.and_then(|standing| standing.rule);
         let own = shares.iter().find(|share| share.tenant == one.demand.tenant);
         let workload = groups.as_ref().map(|groups| groups.name(view, &one.demand.group));
         Ok(PendingRequests {
@@ -319,7 +320,7 @@ fn pending<'a>(
             since: rfc3339(one.since_ms),
             waits_for_capacity: one.waits_for_capacity,
             position: standing.filter(|one| !one.never_fits).map(|one| one.position),
-            rule: standing.and_then(|one| one.rule).map(Open::Known),
+            rule: rule.map(Open::Known),
             never_fits: standing.is_some_and(|one| one.never_fits),
             share: own.map(|own| own.share),
             weight: own.map(|own| own.weight),
