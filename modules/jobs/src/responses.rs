@@ -260,8 +260,7 @@ pub(crate) fn job_with(
         steps.add_copies(record.copies, state);
         if state == State::Running {
             // The job has counted the step itself if it only waits.
-            waiting +=
-                sweep.new_runners.saturating_sub((sweep.new_runners == sweep.runners).into());
+            waiting += sweep.runners.waiting() - u32::from(sweep.runners.are_all_waiting());
         }
         sweeps.push(record);
     }

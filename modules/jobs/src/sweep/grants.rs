@@ -45,7 +45,8 @@ impl Poll<'_, '_> {
     fn grant_size(&self, held: usize) -> u64 {
         let Some(task_ms) = self.short_task_ms() else { return u64::from(held == 0) };
         let ready = self.backlog.ready(self.step.now_ms);
-        let share = u64::from(ready.div_ceil(self.row.runners.max(1))).max(GRANT_MS_MIN / task_ms);
+        let share =
+            u64::from(ready.div_ceil(self.row.runners.total().max(1))).max(GRANT_MS_MIN / task_ms);
         (GRANT_MS / task_ms).min(GRANT_TASKS_MAX).saturating_sub(held as u64).min(share)
     }
 
@@ -83,12 +84,11 @@ impl Poll<'_, '_> {
         let node = node.transpose()?.flatten().filter(|_| process.is_wanted() && !self.is_closed());
         let held = runner.grant.tasks.0.len();
         if runner.is_new() && process.is_wanted() {
-            self.row.new_runners -= 1;
             if let Some(node) = node {
                 self.grant_first(&mut process, &mut runner, &node)?;
             }
             if runner.is_new() {
-                self.row.runners -= 1;
+                self.row.runners.remove_new();
                 return process.withdraw(cx, self.tx);
             }
         } else if let Some(node) = node.filter(|_| has_progress || held == 0)
@@ -117,22 +117,19 @@ impl Poll<'_, '_> {
         runner.is_single = !process.can_take_grants(node);
         runner.grant.timeout_ms = self.sweep.timeout_ms;
         self.grant(runner, if runner.is_single { 1 } else { self.grant_size(0) })?;
-        match runner.grant.tasks.0.first() {
-            Some(task) if runner.is_single => process.become_task(task),
-            Some(_) => {
-                runner.is_starting = true;
-                self.row.starting_runners += 1;
-            }
-            None => {}
+        let Some(first) = runner.grant.tasks.0.first() else { return Ok(()) };
+        if runner.is_single {
+            process.become_task(first);
         }
+        self.row.runners.place(runner);
         Ok(())
     }
 
     /// How many runners should wait for their first task.
     fn new_runners_wanted(&mut self) -> Result<u32> {
         let ready = if self.is_closed() { 0 } else { self.backlog.ready(self.step.now_ms) };
-        let (placed, starting) =
-            (self.row.runners - self.row.new_runners, self.row.starting_runners);
+        let placed = self.row.runners.placed();
+        let starting = self.row.runners.starting();
         let mut wanted = ready.min(PENDING_RUNNERS.max(placed - starting).saturating_sub(starting));
         if let Some(task_ms) = self.short_task_ms() {
             // A runner should find a whole grant.
@@ -163,7 +160,7 @@ impl Poll<'_, '_> {
     pub(super) fn adjust_runners(&mut self, spare_slots: u32, start: Start<'_>) -> Result<()> {
         let (cx, reference) = (self.step.cx, self.step.reference.clone());
         let wanted = self.new_runners_wanted()?;
-        if self.row.new_runners > wanted {
+        if self.row.runners.waiting() > wanted {
             let mut requests = Group::New.read_in(self.tx, &reference)?;
             let surplus = requests.split_off(requests.len().min(wanted as usize));
             if surplus.len() > STOPS_MAX {
@@ -171,8 +168,7 @@ impl Poll<'_, '_> {
             }
             for process in surplus.into_iter().rev().take(STOPS_MAX) {
                 process.withdraw(cx, self.tx)?;
-                (self.row.runners, self.row.new_runners) =
-                    (self.row.runners - 1, self.row.new_runners - 1);
+                self.row.runners.remove_new();
             }
         }
         if self.step.cancelling {
@@ -185,7 +181,7 @@ impl Poll<'_, '_> {
             self.step.is_due(due_ms);
         }
 
-        let missing = wanted.saturating_sub(self.row.new_runners);
+        let missing = wanted.saturating_sub(self.row.runners.waiting());
         let allowed = if self.step.spec.slot.is_some() { spare_slots } else { u32::MAX };
         let count = missing.min(STARTS_MAX).min(allowed);
         let started = self.start_runners(count, start);
@@ -193,7 +189,8 @@ impl Poll<'_, '_> {
             self.again()?;
         }
         let lacking = if started < count { 0 } else { missing.min(STARTS_MAX) - started };
-        self.step.row.slots = (self.row.runners, self.row.runners + lacking);
+        let used = self.row.runners.total();
+        self.step.row.slots = (used, used + lacking);
         Ok(())
     }
 
@@ -209,8 +206,7 @@ impl Poll<'_, '_> {
             if self.step.runners_started == before {
                 return started;
             }
-            (self.row.runners, self.row.new_runners) =
-                (self.row.runners + 1, self.row.new_runners + 1);
+            self.row.runners.add_new();
         }
         count
     }

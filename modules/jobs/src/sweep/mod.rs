@@ -9,6 +9,7 @@
 
 mod backlog;
 pub(crate) mod copies;
+mod counts;
 mod grants;
 pub(crate) mod logs;
 mod poll;
@@ -22,7 +23,7 @@ use palisade_state::{Table, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use self::backlog::Backlog;
+use self::{backlog::Backlog, counts::RunnerCounts};
 use crate::{
     Jobs, StepCounts,
     records::{self, is_default, numbered},
@@ -96,12 +97,8 @@ pub(crate) struct SweepRow {
     pub imported: u32,
     /// Absent until it has been through all of them.
     pub backlog: Option<Backlog>,
-    /// How many runners it has.
-    pub runners: u32,
-    /// How many of those have had no task.
-    pub new_runners: u32,
-    /// How many of those have one, and have yet to start.
-    pub starting_runners: u32,
+    #[serde(flatten)]
+    pub runners: RunnerCounts,
     /// The most runners for [`SweepSpec::per_cpu_of`], and the logical milliseconds at which that was counted.
     pub cpus: Option<(u32, u64)>,
     /// About how long a task takes, and the logical milliseconds at which one has last ended.
@@ -187,7 +184,7 @@ impl SweepRow {
     pub fn record(&self, view: &View, job: &str) -> Result<(SweepRecord, State)> {
         let state = records::step_row(view, job, self.step.0)?.progress.state;
         let cancelled = if state.is_finished() { self.unfinished() } else { 0 };
-        let running = self.runners.min(self.unfinished() - cancelled);
+        let running = self.runners.total().min(self.unfinished() - cancelled);
         let queued = self.unfinished() - cancelled - running;
         let Self { total, done, failed, .. } = *self;
 

@@ -171,20 +171,20 @@ impl Poll<'_, '_> {
 
     fn run(&mut self, start: Start<'_>) -> Result<Outcome> {
         // A slot that a runner frees in this poll is first offered to those that wait for it.
-        let spare_slots = self.step.row.progress.slots.saturating_sub(self.row.runners);
+        let spare_slots = self.step.row.progress.slots.saturating_sub(self.row.runners.total());
         self.attend_to_runners()?;
         self.adjust_runners(spare_slots, start)?;
 
-        let SweepRow { total, done, failed, runners, new_runners, .. } = self.row;
+        let SweepRow { total, done, failed, runners, .. } = self.row;
         self.step.say(match failed {
             0 => format!("{done} of {total} copies succeeded"),
             _ => format!("{done} of {total} copies succeeded, and {failed} failed"),
         });
-        if runners > 0 && runners == new_runners {
+        if runners.are_all_waiting() {
             self.step.show_waiting();
         }
         Ok(match self.row.unfinished() {
-            _ if runners > 0 => Outcome::Waiting,
+            _ if runners.total() > 0 => Outcome::Waiting,
             0 if failed == 0 => Outcome::Done,
             0 => Outcome::Cancelled,
             _ if self.step.cancelling => Outcome::Cancelled,
@@ -224,9 +224,8 @@ impl Poll<'_, '_> {
 
     /// Stores the ends that a runner has reported. Returns whether any of those tasks has run.
     fn collect(&mut self, process: &Process, runner: &mut Runner) -> Result<bool> {
-        if runner.is_starting && !matches!(process.phase, Phase::Assigned | Phase::Stopping) {
-            runner.is_starting = false;
-            self.row.starting_runners -= 1;
+        if !matches!(process.phase, Phase::Assigned | Phase::Stopping) {
+            self.row.runners.end_start(runner);
         }
         let mut ends = std::mem::take(&mut runner.ends);
         ends.sort_by_key(|end| end.serial);
@@ -254,8 +253,7 @@ impl Poll<'_, '_> {
 
     /// Accounts for the tasks that are left when a runner has ended, and removes it. Its node keeps the log.
     fn settle(&mut self, process: &Process, runner: Runner) -> Result<()> {
-        self.row.runners -= 1;
-        self.row.new_runners -= u32::from(runner.is_new());
+        self.row.runners.remove(&runner);
         if process.node.is_none() && !process.is_interrupted && !self.step.cancelling {
             self.row.refusal.clone_from(&process.message);
         }
