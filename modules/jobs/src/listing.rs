@@ -115,7 +115,7 @@ impl<'a> Listing<'a> {
         let indexes = copies.candidates(filter.copies, first);
         let indexes = indexes.take_while(move |index| only.is_none_or(|only| only == *index));
         let records = indexes.filter_map(move |index| {
-            let record = copies.record(&template, index, (self.filter.copies, &self.explainer));
+            let record = copies.record(&template, index, self.filter.copies, &self.explainer);
             Some(
                 record
                     .transpose()?

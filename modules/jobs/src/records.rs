@@ -17,6 +17,18 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
+/// Stores a struct as the list of its fields, in this order. A derived `Deserialize` reads that too.
+macro_rules! serialize_as_list {
+    ($name:ident: $($field:ident),+) => {
+        impl serde::Serialize for $name {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
+                serde::Serialize::serialize(&($(&self.$field),+), serializer)
+            }
+        }
+    };
+}
+pub(crate) use serialize_as_list;
+
 /// Names one step of one job.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct StepRef {

@@ -140,15 +140,20 @@ impl Step<'_> {
     /// Whether a time has come, in logical milliseconds. If not, the step is polled again then. Each poll sets its
     /// timers again.
     pub fn is_due(&mut self, at_ms: u64) -> bool {
+        self.wake_at(at_ms);
+        at_ms <= self.now_ms
+    }
+
+    /// Polls the step again at a time in logical milliseconds, unless that has passed.
+    pub(crate) fn wake_at(&mut self, at_ms: u64) {
         if at_ms > self.now_ms {
             self.row.timer_ms = Some(self.row.timer_ms.map_or(at_ms, |other| other.min(at_ms)));
         }
-        at_ms <= self.now_ms
     }
 
     /// Polls the step again after at most so many milliseconds.
     pub fn poll_within(&mut self, ms: u64) {
-        self.is_due(self.now_ms.saturating_add(ms.max(1)));
+        self.wake_at(self.now_ms.saturating_add(ms.max(1)));
     }
 
     /// A reconciler and key that wake this step. For a command to an agent, use the key `<reconciler>:<key>:<any>`.

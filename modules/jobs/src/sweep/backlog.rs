@@ -17,6 +17,12 @@ struct Again {
     due_ms: u64,
 }
 
+/// The attempt of a copy that is next.
+pub(super) struct Next {
+    pub index: u32,
+    pub attempt: u32,
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Backlog {
@@ -53,16 +59,17 @@ impl Backlog {
         due.flat_map(|range| range.index..range.index + range.count).chain(self.cursor..)
     }
 
-    /// Takes the index and the attempt of the next copy. `has_succeeded` says which need not run.
-    pub fn take<E>(
+    /// Takes the next copy. `has_succeeded` says which need not run.
+    pub(super) fn take<E>(
         &mut self,
         now_ms: u64,
         mut has_succeeded: impl FnMut(u32) -> Result<bool, E>,
-    ) -> Result<Option<(u32, u32)>, E> {
+    ) -> Result<Option<Next>, E> {
         if let Some(at) = self.again.iter().position(|range| range.due_ms <= now_ms) {
             let range = &mut self.again[at];
-            let taken = (range.index, range.attempt);
-            (range.index, range.count) = (range.index + 1, range.count - 1);
+            let taken = Next { index: range.index, attempt: range.attempt };
+            range.index += 1;
+            range.count -= 1;
             if range.count == 0 {
                 self.again.remove(at);
             }
@@ -74,8 +81,10 @@ impl Backlog {
         while has_succeeded(self.cursor)? {
             self.cursor += 1;
         }
-        (self.cursor, self.fresh) = (self.cursor + 1, self.fresh - 1);
-        Ok(Some((self.cursor - 1, 1)))
+        let taken = Next { index: self.cursor, attempt: 1 };
+        self.cursor += 1;
+        self.fresh -= 1;
+        Ok(Some(taken))
     }
 
     pub fn put_back(&mut self, index: u32, attempt: u32, due_ms: u64) {

@@ -108,7 +108,8 @@ impl<'a> Copies<'a> {
         &mut self,
         sweep: &StepRecord,
         index: u32,
-        (selection, explainer): (Selection, &Explainer<'_>),
+        selection: Selection,
+        explainer: &Explainer<'_>,
     ) -> Result<Option<StepRecord>> {
         let attempts = self.attempts(index)?;
         let has_failed = attempts.last().is_some_and(|last| last.ending.verdict == Verdict::Failed);
@@ -117,8 +118,8 @@ impl<'a> Copies<'a> {
         }
         let mut record = of_attempts(sweep, index, attempts);
         if record.finished_at.is_none() && sweep.finished_at.is_some() {
-            (record.state, record.finished_at) =
-                (JobState::Cancelled.into(), sweep.finished_at.clone());
+            record.state = JobState::Cancelled.into();
+            record.finished_at.clone_from(&sweep.finished_at);
         } else if let Some((process, task)) = self.under_way(index) {
             show_runner(&mut record, process);
             record.attempts = task.attempt as usize;
@@ -146,7 +147,8 @@ fn tasks_of(process: &Process) -> &[Task] {
 }
 
 fn show_runner(record: &mut StepRecord, process: &Process) {
-    (record.state, record.message) = (JobState::Running.into(), process.describe());
+    record.state = JobState::Running.into();
+    record.message = process.describe();
     let since = process.runner.as_ref().map(|runner| rfc3339(runner.since_ms));
     record.started_at = record.started_at.take().or(since);
 }
@@ -157,7 +159,7 @@ fn of_attempts(sweep: &StepRecord, index: u32, attempts: &[Attempt]) -> StepReco
         name: format!("{}.{index}", sweep.name),
         state: JobState::Queued.into(),
         output: BTreeMap::new(),
-        started_at: attempts.first().map(|first| rfc3339(first.ms.0)),
+        started_at: attempts.first().map(|first| rfc3339(first.period.start_ms)),
         finished_at: None,
         ..sweep.clone()
     };
@@ -166,10 +168,13 @@ fn of_attempts(sweep: &StepRecord, index: u32, attempts: &[Attempt]) -> StepReco
         let text = format!("attempt {number} was {}", ending.message);
         record.output.insert("interruption".to_owned(), text.into());
     }
-    let Some(Attempt { number, ending, origin, ms, .. }) = attempts.last() else { return record };
+    let Some(Attempt { number, ending, origin, period, .. }) = attempts.last() else {
+        return record;
+    };
 
-    (record.attempts, record.logs) = (*number as usize, *number as usize);
-    record.node = origin.as_ref().map(|origin| origin.2.clone());
+    record.attempts = *number as usize;
+    record.logs = record.attempts;
+    record.node = origin.as_ref().map(|origin| origin.node_name.clone());
     record.output.insert("exitCode".to_owned(), ending.exit_code.into());
     let (state, message) = match ending.verdict {
         Verdict::Done => {
@@ -180,9 +185,10 @@ fn of_attempts(sweep: &StepRecord, index: u32, attempts: &[Attempt]) -> StepReco
         Verdict::Cancelled => (JobState::Cancelled, ending.message.clone()),
         Verdict::Retried | Verdict::Interrupted => (JobState::Queued, ending.message.clone()),
     };
-    (record.state, record.message) = (state.into(), message);
+    record.state = state.into();
+    record.message = message;
     if record.state != JobState::Queued {
-        record.finished_at = Some(rfc3339(ms.1));
+        record.finished_at = Some(rfc3339(period.end_ms));
     }
     if record.state == JobState::Failed && !ending.failure_code.is_empty() {
         record.output.insert("failureCode".to_owned(), ending.failure_code.clone().into());

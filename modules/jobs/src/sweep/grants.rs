@@ -4,7 +4,11 @@ use palisade_contract::{Result, node::Node};
 use palisade_inventory::NodeQuestions;
 use palisade_runner::Task;
 
-use super::poll::{Poll, Start};
+use super::{
+    CpuCount, Pace,
+    backlog::Next,
+    poll::{LiveRunner, Poll, Start},
+};
 use crate::process::{
     self, Process,
     runner::{Group, Runner},
@@ -31,14 +35,15 @@ impl Poll<'_, '_> {
     pub(super) fn note_pace(&mut self, durations: &[u64], has_returned: bool) {
         let mean = durations.iter().sum::<u64>().checked_div(durations.len() as u64);
         let Some(latest) = has_returned.then_some(GRANT_MS).or(mean) else { return };
-        let earlier = self.row.pace.map_or(latest, |(ms, _)| ms);
-        self.row.pace = Some((earlier.midpoint(latest).max(1), self.step.now_ms));
+        let earlier = self.row.pace.map_or(latest, |pace| pace.task_ms);
+        let task_ms = earlier.midpoint(latest).max(1);
+        self.row.pace = Some(Pace { task_ms, last_end_ms: self.step.now_ms });
     }
 
     /// How long a task takes, if that is short and those that run have lately ended as quickly.
     fn short_task_ms(&self) -> Option<u64> {
-        let (ms, at_ms) = self.row.pace?;
-        (ms < LONG_TASK_MS && self.step.now_ms < at_ms + GRANT_MS).then_some(ms)
+        let Pace { task_ms, last_end_ms } = self.row.pace?;
+        (task_ms < LONG_TASK_MS && self.step.now_ms < last_end_ms + GRANT_MS).then_some(task_ms)
     }
 
     /// How many tasks a runner that holds `held` should get.
@@ -51,7 +56,8 @@ impl Poll<'_, '_> {
     }
 
     fn grant(&mut self, runner: &mut Runner, count: u64) -> Result<()> {
-        let (now_ms, reference) = (self.step.now_ms, &self.step.reference);
+        let now_ms = self.step.now_ms;
+        let reference = &self.step.reference;
         if runner.grant.tasks.0.is_empty() {
             runner.since_ms = self.tx.view().clock().wall_ms;
         }
@@ -60,7 +66,9 @@ impl Poll<'_, '_> {
                 let is_rerun = self.sweep.earlier_job.is_some();
                 Ok(is_rerun && self.pages.last(self.tx, reference, index)?.is_some())
             };
-            let Some((index, attempt)) = self.backlog.take(now_ms, has_succeeded)? else { break };
+            let Some(Next { index, attempt }) = self.backlog.take(now_ms, has_succeeded)? else {
+                break;
+            };
             let item = self.sweep.items.get(index as usize).cloned();
             runner.grant.tasks.0.push(Task { serial: runner.next_serial, index, attempt, item });
             runner.next_serial += 1;
@@ -73,13 +81,10 @@ impl Poll<'_, '_> {
     }
 
     /// Grants a runner more tasks, or gives it back once it has none.
-    pub(super) fn supply(
-        &mut self,
-        mut process: Process,
-        mut runner: Runner,
-        has_progress: bool,
-    ) -> Result<()> {
-        let (cx, view) = (self.step.cx, self.tx.view().clone());
+    pub(super) fn supply(&mut self, live: LiveRunner) -> Result<()> {
+        let LiveRunner { mut process, mut runner, has_progress } = live;
+        let cx = self.step.cx;
+        let view = self.tx.view().clone();
         let node = process.node.as_ref().map(|id| cx.ports.nodes.get()?.find(&view, id.as_str()));
         let node = node.transpose()?.flatten().filter(|_| process.is_wanted() && !self.is_closed());
         let held = runner.grant.tasks.0.len();
@@ -146,19 +151,22 @@ impl Poll<'_, '_> {
     /// At least 1, so that a pool without a node has a request that says so.
     fn cpus_of(&mut self, pool: &str) -> Result<u32> {
         let now_ms = self.step.now_ms;
-        if let Some((cpus, _)) = self.row.cpus.filter(|(_, at_ms)| now_ms < at_ms + COUNT_CPUS_MS) {
-            return Ok(cpus);
+        if let Some(known) = self.row.cpus
+            && now_ms < known.counted_at_ms + COUNT_CPUS_MS
+        {
+            return Ok(known.cpus);
         }
         let nodes = self.step.cx.ports.nodes.get()?.list(self.tx.view())?;
         let open = nodes.iter().filter(|node| node.pool == pool && node.can_take_work());
         let cpus = open.map(|node| node.facts.threads).sum::<u32>().max(1);
-        self.row.cpus = Some((cpus, now_ms));
+        self.row.cpus = Some(CpuCount { cpus, counted_at_ms: now_ms });
         Ok(cpus)
     }
 
     /// Asks for more runners, or withdraws requests.
     pub(super) fn adjust_runners(&mut self, spare_slots: u32, start: Start<'_>) -> Result<()> {
-        let (cx, reference) = (self.step.cx, self.step.reference.clone());
+        let cx = self.step.cx;
+        let reference = self.step.reference.clone();
         let wanted = self.new_runners_wanted()?;
         if self.row.runners.waiting() > wanted {
             let mut requests = Group::New.read_in(self.tx, &reference)?;
@@ -178,7 +186,7 @@ impl Poll<'_, '_> {
             }
         }
         if let Some(due_ms) = self.backlog.next_due_ms(self.step.now_ms) {
-            self.step.is_due(due_ms);
+            self.step.wake_at(due_ms);
         }
 
         let missing = wanted.saturating_sub(self.row.runners.waiting());

@@ -10,7 +10,7 @@ use palisade_state::View;
 
 use super::{
     copies::Copies,
-    results::{Attempt, Origin, PAGE_COPIES, Page},
+    results::{Attempt, LogRange, Origin, PAGE_COPIES, Page},
 };
 use crate::{StepRef, logs};
 
@@ -30,10 +30,9 @@ pub(crate) struct CopyLog {
 /// Where the output of an attempt is.
 #[derive(PartialEq)]
 enum Place {
-    /// It has ended, with this start and perhaps this length.
-    Ended(Origin, u64, Option<u64>),
+    Ended(Origin, LogRange),
     /// It is the only task of its runner, so the rest of that log is its own.
-    Alone(Origin, u64),
+    Alone(Origin, LogRange),
     /// It has not started, or the next task may have.
     Unknown,
     Nowhere,
@@ -61,10 +60,8 @@ impl CopyLog {
         let page = Page::read(view, &self.step, self.index / PAGE_COPIES)?;
         let ended = page.of(self.index);
         match ended.iter().find(|attempt| attempt.number == self.attempt) {
-            Some(Attempt { origin: Some(origin), log: (start, length), .. })
-                if *length != Some(0) =>
-            {
-                return Ok(Place::Ended(origin.clone(), *start, *length));
+            Some(Attempt { origin: Some(origin), log, .. }) if !log.is_empty() => {
+                return Ok(Place::Ended(origin.clone(), *log));
             }
             Some(_) => return Ok(Place::Nowhere),
             None if ended.last().is_some_and(|last| last.number > self.attempt) => {
@@ -77,11 +74,10 @@ impl CopyLog {
         let copies = Copies::read(view, self.step.clone())?;
         let Some((process, _)) = copies.under_way(self.index) else { return Ok(Place::Nowhere) };
         let alone = process.runner.as_ref().filter(|runner| runner.grant.tasks.0.len() == 1);
-        Ok(match alone.zip(process.node.clone()).filter(|_| process.has_log) {
-            Some((runner, node)) => Place::Alone(
-                Origin(process.id().clone(), node, process.node_name.clone()),
-                runner.log_position,
-            ),
+        Ok(match alone.zip(Origin::of(process)).filter(|_| process.has_log) {
+            Some((runner, origin)) => {
+                Place::Alone(origin, LogRange { start: runner.log_position, length: None })
+            }
             None => Place::Unknown,
         })
     }
@@ -90,19 +86,18 @@ impl CopyLog {
     async fn read(&self, cursor: Option<Cursor>) -> Result<(logs::Items, bool)> {
         loop {
             let place = self.place(&self.cx.store.view())?;
-            let (Origin(id, node, name), start, length) = match &place {
-                Place::Ended(origin, start, length) => (origin, *start, *length),
-                Place::Alone(origin, start) => (origin, *start, None),
+            let (origin, LogRange { start, length }) = match &place {
+                Place::Ended(origin, log) | Place::Alone(origin, log) => (origin, *log),
                 Place::Unknown => return Ok((stream::empty().boxed(), self.follow)),
                 Place::Nowhere => return Ok((stream::empty().boxed(), false)),
             };
             let source = Source {
-                id: id.key(),
+                id: origin.runner.key(),
                 after: cursor.or(Some(Cursor { position: position(start), marker: 0 })),
                 until: length.map(|length| position(start + length)),
                 ..Source::default()
             };
-            let items = logs::history(&self.cx, (node, name), source).await?;
+            let items = logs::history(&self.cx, (&origin.node, &origin.node_name), source).await?;
             if matches!(place, Place::Ended(..)) {
                 return Ok((items, false));
             }

@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use self::{backlog::Backlog, counts::RunnerCounts};
 use crate::{
     Jobs, StepCounts,
-    records::{self, is_default, numbered},
+    records::{self, is_default, numbered, serialize_as_list},
 };
 
 /// The most copies of one step.
@@ -83,12 +83,38 @@ pub struct SweepSpec {
     pub earlier_job: Option<String>,
 }
 
+/// The step that a sweep is.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+pub(crate) struct SweepStep {
+    position: u32,
+    name: String,
+}
+serialize_as_list!(SweepStep: position, name);
+
+/// The most runners for [`SweepSpec::per_cpu_of`].
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
+pub(crate) struct CpuCount {
+    cpus: u32,
+    /// Logical milliseconds.
+    counted_at_ms: u64,
+}
+serialize_as_list!(CpuCount: cpus, counted_at_ms);
+
+/// How quickly the tasks of a sweep end.
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
+pub(crate) struct Pace {
+    /// About how long one takes.
+    task_ms: u64,
+    /// Logical milliseconds.
+    last_end_ms: u64,
+}
+serialize_as_list!(Pace: task_ms, last_end_ms);
+
 /// The state of a sweep.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct SweepRow {
-    /// The position and the name of its step.
-    pub step: (u32, String),
+    pub step: SweepStep,
     /// How many copies it has; 0 while that is not known.
     pub total: u32,
     pub done: u32,
@@ -99,10 +125,8 @@ pub(crate) struct SweepRow {
     pub backlog: Option<Backlog>,
     #[serde(flatten)]
     pub runners: RunnerCounts,
-    /// The most runners for [`SweepSpec::per_cpu_of`], and the logical milliseconds at which that was counted.
-    pub cpus: Option<(u32, u64)>,
-    /// About how long a task takes, and the logical milliseconds at which one has last ended.
-    pub pace: Option<(u64, u64)>,
+    pub cpus: Option<CpuCount>,
+    pub pace: Option<Pace>,
     /// Why it can start no more runners.
     #[serde(skip_serializing_if = "is_default")]
     pub refusal: String,
@@ -145,12 +169,13 @@ pub struct FailureReason {
 impl SweepRow {
     /// The rows of a new job's sweeps.
     pub fn of_steps(steps: &[dag::Step]) -> Vec<Self> {
-        let row = |(at, step): (u32, &dag::Step)| {
+        let row = |(position, step): (u32, &dag::Step)| {
             let total = match step.copies? {
                 Copies::Exactly(count) => count,
                 Copies::AtMost(_) => 0,
             };
-            Some(Self { step: (at, step.id.clone()), total, ..Self::default() })
+            let step = SweepStep { position, name: step.id.clone() };
+            Some(Self { step, total, ..Self::default() })
         };
         (0..).zip(steps).filter_map(row).collect()
     }
@@ -182,7 +207,7 @@ impl SweepRow {
 
     /// Its record, and the state of its step. A copy counts as running for each runner, also one that waits for a node.
     pub fn record(&self, view: &View, job: &str) -> Result<(SweepRecord, State)> {
-        let state = records::step_row(view, job, self.step.0)?.progress.state;
+        let state = records::step_row(view, job, self.step.position)?.progress.state;
         let cancelled = if state.is_finished() { self.unfinished() } else { 0 };
         let running = self.runners.total().min(self.unfinished() - cancelled);
         let queued = self.unfinished() - cancelled - running;
@@ -195,7 +220,7 @@ impl SweepRow {
             count: *count,
         };
         let record = SweepRecord {
-            step: self.step.1.clone(),
+            step: self.step.name.clone(),
             copies: StepCounts { total, queued, running, done, failed, cancelled },
             failed_indexes: self.failed_indexes.iter().copied().collect(),
             reasons: reasons.into_iter().take(REASONS_SHOWN).map(reason).collect(),

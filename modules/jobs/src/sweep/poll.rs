@@ -8,7 +8,7 @@ use palisade_state::{Tx, planted};
 use super::{
     SWEEPS, SweepRow, SweepSpec,
     backlog::Backlog,
-    results::{Attempt, Ending, Origin, PAGE_COPIES, Page, Pages, Verdict},
+    results::{Attempt, Ending, LogRange, Origin, PAGE_COPIES, Page, Pages, Period, Verdict},
 };
 use crate::{
     Step, StepOutputs, StepRef,
@@ -36,6 +36,14 @@ pub(super) struct Poll<'a, 'b> {
     pub pages: Pages,
     /// Read when the first task has any.
     outputs: Option<StepOutputs>,
+}
+
+/// A runner whose reported ends are stored, and which has not ended itself.
+pub(super) struct LiveRunner {
+    pub process: Process,
+    pub runner: Runner,
+    /// It has ended a task, and returned none.
+    pub has_progress: bool,
 }
 
 /// Why an attempt has not succeeded.
@@ -106,12 +114,14 @@ impl Step<'_> {
         sweep: &SweepSpec,
         start: Start<'_>,
     ) -> Result<Outcome> {
-        let (reference, key) = (self.reference.clone(), self.reference.to_string());
+        let reference = self.reference.clone();
+        let key = reference.to_string();
         let before =
             tx.get(&SWEEPS, &key)?.ok_or_else(|| Error::internal("the step has no copies"))?;
         let mut row = SweepRow { total: sweep.count, ..before.clone() };
         let stored = row.backlog.take();
-        let (is_imported, backlog) = (stored.is_some(), stored.unwrap_or_default());
+        let is_imported = stored.is_some();
+        let backlog = stored.unwrap_or_default();
         let mut poll =
             Poll { step: self, tx, sweep, row, backlog, pages: Pages::default(), outputs: None };
 
@@ -124,7 +134,9 @@ impl Step<'_> {
         let Poll { mut row, backlog, pages, outputs, .. } = poll;
         row.backlog = is_imported.then_some(backlog);
         pages.save(tx, &reference)?;
-        outputs.map_or(Ok(()), |outputs| outputs.save(tx))?;
+        if let Some(outputs) = outputs {
+            outputs.save(tx)?;
+        }
         if row != before {
             tx.put(&SWEEPS, &key, &row)?;
         }
@@ -140,7 +152,8 @@ impl Poll<'_, '_> {
 
     /// Takes over the next successes of an earlier job. Returns whether it has all.
     fn import(&mut self) -> Result<bool> {
-        let (view, own) = (self.tx.view().clone(), self.step.reference.clone());
+        let view = self.tx.view().clone();
+        let own = self.step.reference.clone();
         if let Some(job) = &self.sweep.earlier_job {
             if SweepRow::read(&view, job, own.step)?.is_none() {
                 let detail =
@@ -156,9 +169,10 @@ impl Poll<'_, '_> {
                 let lasts = page.filter_map(|(copy, mut attempts)| Some((copy, attempts.pop()?)));
                 for (copy, mut last) in lasts.filter(|(_, last)| last.has_succeeded()) {
                     if last.ending.verdict == Verdict::Done {
-                        (last.ending.verdict, last.ending.message) = (Verdict::Reused, job.clone());
+                        last.ending.verdict = Verdict::Reused;
+                        last.ending.message.clone_from(job);
                     }
-                    let reused = Attempt { number: 0, origin: None, log: (0, Some(0)), ..last };
+                    let reused = Attempt { number: 0, origin: None, log: LogRange::EMPTY, ..last };
                     self.pages.add(self.tx, &own, number * PAGE_COPIES + copy, reused)?;
                     self.row.done += 1;
                 }
@@ -194,7 +208,8 @@ impl Poll<'_, '_> {
     }
 
     fn attend_to_runners(&mut self) -> Result<()> {
-        let (view, reference) = (self.tx.view().clone(), self.step.reference.clone());
+        let view = self.tx.view().clone();
+        let reference = self.step.reference.clone();
         let mut living = Vec::new();
         for (position, found) in runner::due(&view, &reference).enumerate() {
             let (due_ms, id) = found?;
@@ -212,14 +227,11 @@ impl Poll<'_, '_> {
             if process.phase == Phase::Ended {
                 self.settle(&process, runner)?;
             } else {
-                living.push((process, runner, has_progress));
+                living.push(LiveRunner { process, runner, has_progress });
             }
         }
         // Only now, so that they get the tasks which others have returned.
-        for (process, runner, has_progress) in living {
-            self.supply(process, runner, has_progress)?;
-        }
-        Ok(())
+        living.into_iter().try_for_each(|live| self.supply(live))
     }
 
     /// Stores the ends that a runner has reported. Returns whether any of those tasks has run.
@@ -229,23 +241,28 @@ impl Poll<'_, '_> {
         }
         let mut ends = std::mem::take(&mut runner.ends);
         ends.sort_by_key(|end| end.serial);
-        let (mut durations, mut has_returned) = (Vec::new(), false);
+        let mut durations = Vec::new();
+        let mut has_returned = false;
         for task in std::mem::take(&mut runner.grant.tasks.0) {
             let Ok(found) = ends.binary_search_by_key(&task.serial, |end| end.serial) else {
                 runner.grant.tasks.0.push(task);
                 continue;
             };
-            let End { ms, log_end, .. } = ends[found];
+            let End { ms: (start_ms, end_ms), log_end, .. } = ends[found];
             let is_forgotten = planted::named("ended-copy-granted-again") && task.serial == 1;
             let Some(fate) = Fate::of_end(ends[found].clone()).filter(|_| !is_forgotten) else {
                 self.backlog.put_back(task.index, task.attempt, 0);
                 has_returned = true;
                 continue;
             };
-            let log = (runner.log_position, Some(log_end.saturating_sub(runner.log_position)));
-            self.record(process, &task, fate, ms, log)?;
-            (runner.log_position, runner.since_ms) = (log_end, ms.1);
-            durations.push(ms.1.saturating_sub(ms.0));
+            let period = Period { start_ms, end_ms };
+            let start = runner.log_position;
+            let log = LogRange { start, length: Some(log_end.saturating_sub(start)) };
+            self.record(process, &task, fate, period, log)?;
+
+            runner.log_position = log_end;
+            runner.since_ms = end_ms;
+            durations.push(period.length_ms());
         }
         self.note_pace(&durations, has_returned);
         Ok(!durations.is_empty() && !has_returned)
@@ -260,14 +277,21 @@ impl Poll<'_, '_> {
         // Tasks start in order, so only the first can have been under way, unless the runner has left between two.
         let has_left = process.has_succeeded() && !runner.is_single;
         let begun = if runner.is_lost { usize::MAX } else { usize::from(!has_left) };
-        let ms = (runner.since_ms, self.tx.view().clock().wall_ms);
+        let period = Period { start_ms: runner.since_ms, end_ms: self.tx.view().clock().wall_ms };
         for (position, task) in runner.grant.tasks.0.iter().enumerate() {
             if position >= begun {
                 self.backlog.put_back(task.index, task.attempt, 0);
                 continue;
             }
-            let log = (runner.log_position, (!process.has_log).then_some(0));
-            self.record(process, task, Fate::of_process(process, self.step.cancelling), ms, log)?;
+            let length = (!process.has_log).then_some(0);
+            let log = LogRange { start: runner.log_position, length };
+            self.record(
+                process,
+                task,
+                Fate::of_process(process, self.step.cancelling),
+                period,
+                log,
+            )?;
         }
         process::delete(self.tx, process.id()).map(drop)
     }
@@ -278,8 +302,8 @@ impl Poll<'_, '_> {
         process: &Process,
         task: &Task,
         fate: Fate,
-        ms: (u64, u64),
-        log: (u64, Option<u64>),
+        period: Period,
+        log: LogRange,
     ) -> Result<()> {
         let reference = self.step.reference.clone();
         let before = self.pages.last(self.tx, &reference, task.index)?;
@@ -317,9 +341,8 @@ impl Poll<'_, '_> {
 
         let Failure { code: failure_code, exit_code, .. } = failure;
         let ending = Ending { verdict, failures, exit_code, failure_code, message };
-        let origin = |node| Origin(process.id().clone(), node, process.node_name.clone());
-        let origin = process.node.clone().map(origin);
-        let attempt = Attempt { number: task.attempt, ending, origin, ms, log };
+        let origin = Origin::of(process);
+        let attempt = Attempt { number: task.attempt, ending, origin, period, log };
         self.pages.add(self.tx, &reference, task.index, attempt)
     }
 

@@ -6,7 +6,11 @@ use palisade_contract::{InstanceId, NodeId, Result};
 use palisade_state::{Table, Tx, View};
 use serde::{Deserialize, Serialize};
 
-use crate::{StepRef, records::is_default};
+use crate::{
+    StepRef,
+    process::Process,
+    records::{is_default, serialize_as_list},
+};
 
 pub(crate) const PAGE_COPIES: u32 = 128;
 /// How many attempts of one copy are kept, which bounds a page.
@@ -45,9 +49,51 @@ pub(crate) struct Ending {
     pub message: String,
 }
 
-/// The runner of an attempt.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Origin(pub InstanceId, pub NodeId, pub String);
+/// Where an attempt has run.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub(crate) struct Origin {
+    pub runner: InstanceId,
+    pub node: NodeId,
+    pub node_name: String,
+}
+serialize_as_list!(Origin: runner, node, node_name);
+
+impl Origin {
+    /// That of a runner's tasks, if it has a node.
+    pub fn of(process: &Process) -> Option<Self> {
+        let node = process.node.clone()?;
+        Some(Self { runner: process.id().clone(), node, node_name: process.node_name.clone() })
+    }
+}
+
+/// When an attempt has run, in Unix milliseconds.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Period {
+    pub start_ms: u64,
+    pub end_ms: u64,
+}
+
+impl Period {
+    pub fn length_ms(self) -> u64 {
+        self.end_ms.saturating_sub(self.start_ms)
+    }
+}
+
+/// The part of its runner's log that is an attempt's output.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct LogRange {
+    pub start: u64,
+    /// Without one, it is the rest of that log.
+    pub length: Option<u64>,
+}
+
+impl LogRange {
+    pub const EMPTY: Self = Self { start: 0, length: Some(0) };
+
+    pub fn is_empty(self) -> bool {
+        self.length == Some(0)
+    }
+}
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Attempt {
@@ -55,10 +101,8 @@ pub(crate) struct Attempt {
     pub number: u32,
     pub ending: Ending,
     pub origin: Option<Origin>,
-    /// When it started and ended, in Unix milliseconds.
-    pub ms: (u64, u64),
-    /// Where its output begins in its runner's log, and its length there. Without one, it is the rest of that log.
-    pub log: (u64, Option<u64>),
+    pub period: Period,
+    pub log: LogRange,
 }
 
 impl Attempt {
@@ -72,8 +116,21 @@ impl Attempt {
 #[serde(from = "StoredPage", into = "StoredPage")]
 pub(crate) struct Page(pub BTreeMap<u32, Vec<Attempt>>);
 
-/// The copy, the number, the positions of the ending and the origin, the start, the duration, and the two parts of the log.
-type StoredAttempt = (u32, u32, usize, Option<usize>, u64, u64, u64, Option<u64>);
+#[derive(Deserialize)]
+struct StoredAttempt {
+    copy: u32,
+    number: u32,
+    /// A position in [`StoredPage::endings`].
+    ending: usize,
+    /// A position in [`StoredPage::origins`].
+    origin: Option<usize>,
+    /// From [`StoredPage::ms`].
+    start_ms: u64,
+    length_ms: u64,
+    log_start: u64,
+    log_length: Option<u64>,
+}
+serialize_as_list!(StoredAttempt: copy, number, ending, origin, start_ms, length_ms, log_start, log_length);
 
 /// About 30 bytes for each attempt.
 #[derive(Serialize, Deserialize)]
@@ -94,34 +151,41 @@ fn position_in<T: PartialEq>(list: &mut Vec<T>, value: T) -> usize {
 
 impl From<Page> for StoredPage {
     fn from(page: Page) -> Self {
-        let ms = page.0.values().flatten().map(|attempt| attempt.ms.0).min().unwrap_or(0);
-        let (mut endings, mut origins, mut attempts) = Default::default();
-        for (copy, all) in page.0 {
-            for Attempt { number, ending, origin, ms: (start, end), log } in all {
-                let ending = position_in(&mut endings, ending);
-                let origin = origin.map(|origin| position_in(&mut origins, origin));
-                let times = (start - ms, end.saturating_sub(start));
-                Vec::push(
-                    &mut attempts,
-                    (copy, number, ending, origin, times.0, times.1, log.0, log.1),
-                );
+        let starts = page.0.values().flatten().map(|attempt| attempt.period.start_ms);
+        let ms = starts.min().unwrap_or(0);
+        let mut stored =
+            Self { ms, endings: Vec::new(), origins: Vec::new(), attempts: Vec::new() };
+        for (copy, attempts) in page.0 {
+            for Attempt { number, ending, origin, period, log } in attempts {
+                stored.attempts.push(StoredAttempt {
+                    copy,
+                    number,
+                    ending: position_in(&mut stored.endings, ending),
+                    origin: origin.map(|origin| position_in(&mut stored.origins, origin)),
+                    start_ms: period.start_ms - ms,
+                    length_ms: period.length_ms(),
+                    log_start: log.start,
+                    log_length: log.length,
+                });
             }
         }
-        Self { ms, endings, origins, attempts }
+        stored
     }
 }
 
 impl From<StoredPage> for Page {
     fn from(stored: StoredPage) -> Self {
         let mut page = Self::default();
-        for (copy, number, ending, origin, start, duration, log_start, log_length) in
-            stored.attempts
-        {
-            let Some(ending) = stored.endings.get(ending).cloned() else { continue };
-            let origin = origin.and_then(|origin| stored.origins.get(origin).cloned());
-            let ms = (stored.ms + start, stored.ms + start + duration);
-            let attempt = Attempt { number, ending, origin, ms, log: (log_start, log_length) };
-            page.0.entry(copy).or_default().push(attempt);
+        for attempt in stored.attempts {
+            let Some(ending) = stored.endings.get(attempt.ending).cloned() else { continue };
+            let start_ms = stored.ms + attempt.start_ms;
+            page.0.entry(attempt.copy).or_default().push(Attempt {
+                number: attempt.number,
+                ending,
+                origin: attempt.origin.and_then(|origin| stored.origins.get(origin).cloned()),
+                period: Period { start_ms, end_ms: start_ms + attempt.length_ms },
+                log: LogRange { start: attempt.log_start, length: attempt.log_length },
+            });
         }
         page
     }
@@ -142,41 +206,46 @@ impl Page {
     }
 }
 
-/// The pages that one poll has read, each with whether it has changed it.
+struct OpenPage {
+    page: Page,
+    has_changed: bool,
+}
+
+/// The pages that one poll has read, by their numbers.
 #[derive(Default)]
-pub(super) struct Pages(BTreeMap<u32, (Page, bool)>);
+pub(super) struct Pages(BTreeMap<u32, OpenPage>);
 
 impl Pages {
-    fn open(&mut self, tx: &mut Tx, step: &StepRef, index: u32) -> Result<&mut (Page, bool)> {
+    fn open(&mut self, tx: &mut Tx, step: &StepRef, index: u32) -> Result<&mut OpenPage> {
         Ok(match self.0.entry(index / PAGE_COPIES) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {
-                let page = tx.get(&RESULTS, &Page::key(step, *new.key()))?;
-                new.insert((page.unwrap_or_default(), false))
+                let page = tx.get(&RESULTS, &Page::key(step, *new.key()))?.unwrap_or_default();
+                new.insert(OpenPage { page, has_changed: false })
             }
         })
     }
 
     pub fn last(&mut self, tx: &mut Tx, step: &StepRef, index: u32) -> Result<Option<&Attempt>> {
-        Ok(self.open(tx, step, index)?.0.of(index).last())
+        Ok(self.open(tx, step, index)?.page.of(index).last())
     }
 
     pub fn add(&mut self, tx: &mut Tx, step: &StepRef, index: u32, attempt: Attempt) -> Result<()> {
-        let (page, has_changed) = self.open(tx, step, index)?;
-        let attempts = page.0.entry(index % PAGE_COPIES).or_default();
+        let open = self.open(tx, step, index)?;
+        let attempts = open.page.0.entry(index % PAGE_COPIES).or_default();
         attempts.push(attempt);
         attempts.drain(..attempts.len().saturating_sub(ATTEMPTS_KEPT));
-        *has_changed = true;
+        open.has_changed = true;
         Ok(())
     }
 
     pub fn changed(&self) -> usize {
-        self.0.values().filter(|(_, has_changed)| *has_changed).count()
+        self.0.values().filter(|open| open.has_changed).count()
     }
 
     pub fn save(self, tx: &mut Tx, step: &StepRef) -> Result<()> {
-        for (number, (page, _)) in self.0.into_iter().filter(|(_, (_, has_changed))| *has_changed) {
-            tx.put(&RESULTS, &Page::key(step, number), &page)?;
+        for (number, open) in self.0.into_iter().filter(|(_, open)| open.has_changed) {
+            tx.put(&RESULTS, &Page::key(step, number), &open.page)?;
         }
         Ok(())
     }
