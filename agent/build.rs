@@ -28,6 +28,7 @@ mod system {
     pub(crate) mod descendants;
     pub(crate) mod durable;
     pub(crate) mod files;
+    pub(crate) mod flush;
     pub(crate) mod pid;
     pub(crate) mod space;
 
@@ -46,6 +47,7 @@ mod driver {
     pub(crate) mod log;
     mod segments;
     mod signal;
+    mod task_end;
     pub(crate) mod tree;
     mod user;
     mod work;
@@ -55,6 +57,7 @@ mod driver {
         files::*,
         launch::*,
         signal::*,
+        task_end::*,
         user::{User, is_default as is_default_user, isolated_uid, lookup as lookup_user},
     };
     pub(crate) use crate::system::Problem;

@@ -6,7 +6,7 @@ use clap::{Parser, Subcommand};
 use palisade_chaos_bench::Bench;
 use palisade_chaos_common::{checks, cli::USAGE};
 use palisade_chaos_rig::{
-    App, Database, Failover, Ingress, Life, Network, Run, Snapshots, Soak, Vm,
+    App, Database, Failover, Ingress, Life, Network, Run, Snapshots, Soak, Sweeps, Vm,
 };
 use palisade_chaos_sim::Sim;
 
@@ -17,7 +17,7 @@ use palisade_chaos_sim::Sim;
     version,
     arg_required_else_help = true,
     max_term_width = 100,
-    after_help = "Exit codes of run, app, database, failover, ingress, life, network, snapshots, vm and soak: 0 passed, 1 a check failed, 2 usage, 3 incomplete\n(a fault was skipped or a \
+    after_help = "Exit codes of run, app, database, failover, ingress, life, network, snapshots, sweeps, vm and soak: 0 passed, 1 a check failed, 2 usage, 3 incomplete\n(a fault was skipped or a \
      check had nothing to check, for lack of privileges or time).\nExit codes of sim: 0 passed, 1 a check \
      failed, 2 usage.\nExit codes of bench: 0 measured, 2 usage, 3 something could not be measured."
 )]
@@ -44,6 +44,8 @@ enum Verb {
     Failover(Failover),
     /// Take and restore snapshots of an app with three databases under faults, and check that each shows one moment
     Snapshots(Snapshots),
+    /// Cut the power under a sweep with a workspace, and check the files and logs of the tasks that were done
+    Sweeps(Sweeps),
     /// Update, restore and move the example's virtual machine, cut its power, and check its synced records
     Vm(Vm),
     /// Run a steady load for a long time and check for resource leaks
@@ -82,6 +84,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Verb::Life(life) => life.run(),
         Verb::Failover(failover) => failover.run(),
         Verb::Snapshots(snapshots) => snapshots.run(),
+        Verb::Sweeps(sweeps) => sweeps.run(),
         Verb::Vm(vm) => vm.run(),
         Verb::Soak(soak) => soak.run(),
         Verb::Sim(sim) => sim.run().unwrap_or_else(|message| {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use palisade_node_config::{
     container::HOOK_RUNNING,
     facts::Facts,
-    instance::{IMAGE_HEALTH_CHECK, IMAGE_VOLUME, TASK_LABEL},
+    instance::{IMAGE_HEALTH_CHECK, IMAGE_VOLUME},
     released_text::Remark,
 };
 use palisade_proto::agent::{
@@ -14,7 +14,7 @@ use palisade_proto::agent::{
 
 use super::{Policy, Seen};
 use crate::{
-    driver::{Cause, Details, End, Process},
+    driver::{Cause, Details, End, Process, settings::is_task},
     health::Health,
 };
 
@@ -199,9 +199,7 @@ pub fn phase(
         (_, None) => plain(InstancePhase::Stopping),
         // `JOB-5`: the control plane would take a stop for a failed attempt, and repeat the task.
         (Process::Ended(end), Some(spec))
-            if end.success()
-                && instance.stop_asked.is_none()
-                && spec.labels.contains_key(TASK_LABEL) =>
+            if !up && end.success() && instance.stop_asked.is_none() && is_task(spec) =>
         {
             plain(InstancePhase::Exited)
         }

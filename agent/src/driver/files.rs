@@ -26,7 +26,7 @@ use std::{
 
 use serde::de::DeserializeOwned;
 
-use super::{Cause, End, SignalName, user::User, work};
+use super::{Cause, End, SignalName, TaskConfig, user::User, work};
 use crate::system::files::parse;
 pub(crate) use crate::system::files::{read_json, write_json};
 use crate::system::{cgroup::Bases, pid::ProcessId};
@@ -98,6 +98,9 @@ pub(crate) struct RunConfig {
     /// It is a runner, which starts its command once for each task.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) runner: Option<RunnerConfig>,
+    /// It is a task of a job, or a runner.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) task: Option<TaskConfig>,
 }
 
 /// What a runner needs besides the rest of `run.json`.
@@ -262,8 +265,7 @@ impl InstanceDir {
 
     /// Writes `exit.json`, durably if this run may be the last.
     pub(crate) fn write_exit(&self, config: &RunConfig, ended: &Ended) -> io::Result<()> {
-        // An unreadable stop must not lose the end. An inspection reports it.
-        let stop = self.read_stop().ok().flatten().filter(|mark| mark.run == ended.run);
+        let stop = self.stop_of(ended.run);
         let is_last = stop.is_none() || !config.restarts_after_stop;
         let write = if is_last { durable::write } else { durable::replace };
         let file = ExitFile { ended: ended.clone(), stop };
@@ -289,9 +291,14 @@ impl InstanceDir {
         Ok(ended)
     }
 
-    /// Whether a shutdown of the machine stopped this run. An inspection reports an unreadable stop.
+    /// The stop that was requested for a run. An unreadable one must not lose the run's end; an inspection reports it.
+    pub(crate) fn stop_of(&self, run: u32) -> Option<StopMark> {
+        self.read_stop().ok().flatten().filter(|mark| mark.run == run)
+    }
+
+    /// Whether a shutdown of the machine stopped this run.
     pub(crate) fn was_shut_down(&self, run: u32) -> bool {
-        matches!(self.read_stop(), Ok(Some(mark)) if mark.run == run && mark.is_shutdown)
+        self.stop_of(run).is_some_and(|mark| mark.is_shutdown)
     }
 
     /// The stop that was requested before the recorded end.

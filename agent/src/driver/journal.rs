@@ -3,12 +3,14 @@
 //! ```text
 //! grant.json  the tasks without a stored result; written by the agent
 //! granted     a pipe with a name, by which the agent says that grant.json has changed
-//! journal     a line of JSON for each end; written by the shim
+//! pending     a line of JSON for each end whose files may not be on the disk; a reboot voids it
+//! journal     those lines, once the files are; written by the shim
 //! synced      a pipe with a name, by which the shim says that it has synced the journal
 //! ```
 //!
 //! # Invariants
 //! - `SWEEP-2` An end is on the disk before it is reported. An empty line follows each group that was synced.
+//!   The journal gets an end only after its task's files were synced (`JOB-10`).
 
 use std::{
     fs::{File, OpenOptions},
@@ -17,13 +19,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use palisade_runner::{End, Grant, OUTPUT_BYTES_MAX, Output};
+use palisade_runner::{End, Grant, OUTPUT_BYTES_MAX, Outcome, Output};
 use rustix::{
     fs::{CWD, Mode, OFlags},
     io::Errno,
 };
 
-use super::InstanceDir;
+use super::{InstanceDir, Problem};
 use crate::system::{durable, if_found, ignoring};
 
 /// A longer journal is written again without the ends that are stored, because the agent reads all of it.
@@ -36,6 +38,10 @@ impl InstanceDir {
 
     fn journal(&self) -> PathBuf {
         self.path().join("journal")
+    }
+
+    fn pending(&self) -> PathBuf {
+        self.path().join("pending")
     }
 
     pub(crate) fn granted_bell(&self) -> io::Result<Bell> {
@@ -52,9 +58,44 @@ impl InstanceDir {
         if only_synced {
             bytes.truncate(memchr::memmem::rfind(&bytes, b"\n\n").unwrap_or(0));
         }
-        // A power cut can damage what was not synced. The runner repeats those tasks and all later ones.
-        let lines = bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
-        Ok(lines.map_while(|line| serde_json::from_slice(line).ok()).collect())
+        Ok(parse(&bytes))
+    }
+
+    /// The pending ends, after `sync_files` has run. If that fails, so have the tasks that exited with 0.
+    fn settle_pending(
+        &self,
+        sync_files: impl FnOnce() -> Result<(), Problem>,
+    ) -> io::Result<Vec<End>> {
+        let mut ends = parse(&durable::read(&self.pending())?.unwrap_or_default());
+        if !ends.is_empty()
+            && let Err(Problem { code, message }) = sync_files()
+        {
+            for end in ends.iter_mut().filter(|end| end.outcome == Outcome::Exited(0)) {
+                end.outcome = Outcome::NotStarted(code.clone(), message.clone());
+                end.output = None;
+            }
+        }
+        Ok(ends)
+    }
+
+    /// Adds the pending ends of a runner that is gone to its journal. Several processes may do that at once.
+    pub(crate) fn commit_pending(
+        &self,
+        sync_files: impl FnOnce() -> Result<(), Problem>,
+    ) -> io::Result<()> {
+        let mut pending = self.settle_pending(sync_files)?;
+        if pending.is_empty() {
+            return Ok(());
+        }
+        let known = self.read_journal(false)?;
+        pending.retain(|end| known.iter().all(|other| other.serial != end.serial));
+        self.write_journal(known.iter().chain(&pending))
+    }
+
+    fn write_journal<'a>(&self, ends: impl IntoIterator<Item = &'a End>) -> io::Result<()> {
+        let mut bytes = lines(ends)?;
+        bytes.push(b'\n');
+        durable::write(&self.journal(), &bytes, 0o600)
     }
 }
 
@@ -83,31 +124,36 @@ impl Bell {
 pub(crate) struct Journal {
     dir: InstanceDir,
     file: File,
+    pending: File,
     synced: Bell,
 }
 
 impl Journal {
-    /// Opens it without a damaged last line, and without the ends that `grant` shows to be stored.
+    /// Opens it without a damaged last line, without pending ends, and without those that `grant` shows to be stored.
     pub(crate) fn open(dir: &InstanceDir, grant: &Grant) -> io::Result<Self> {
-        let mut kept = Vec::new();
-        for end in dir.read_journal(false)?.iter().filter(|end| grant.awaits(end)) {
-            kept.extend(line(end)?);
-        }
-        kept.push(b'\n');
-        durable::write(&dir.journal(), &kept, 0o600)?;
-
+        dir.write_journal(dir.read_journal(false)?.iter().filter(|end| grant.awaits(end)))?;
         let file = OpenOptions::new().append(true).open(dir.journal())?;
+        let pending =
+            OpenOptions::new().append(true).create(true).mode(0o600).open(dir.pending())?;
+        pending.set_len(0)?;
+
         let synced = dir.synced_bell()?;
         synced.ring()?;
-        Ok(Self { dir: dir.clone(), file, synced })
+        Ok(Self { dir: dir.clone(), file, pending, synced })
     }
 
     pub(crate) fn append(&mut self, end: &End) -> io::Result<()> {
-        self.file.write_all(&line(end)?)
+        self.pending.write_all(&lines([end])?)
     }
 
-    /// Makes the ends durable, and lets the agent report them.
-    pub(crate) fn sync(&mut self, grant: &Grant) -> io::Result<()> {
+    /// Makes the pending ends durable after the files of their tasks, and lets the agent report them.
+    pub(crate) fn sync(
+        &mut self,
+        grant: &Grant,
+        sync_files: impl FnOnce() -> Result<(), Problem>,
+    ) -> io::Result<()> {
+        self.file.write_all(&lines(&self.dir.settle_pending(sync_files)?)?)?;
+        self.pending.set_len(0)?;
         if self.file.metadata()?.len() > COMPACT_BYTES {
             *self = Self::open(&self.dir, grant)?;
             return Ok(());
@@ -118,10 +164,19 @@ impl Journal {
     }
 }
 
-fn line(end: &End) -> io::Result<Vec<u8>> {
-    let mut line = serde_json::to_vec(end)?;
-    line.push(b'\n');
-    Ok(line)
+fn lines<'a>(ends: impl IntoIterator<Item = &'a End>) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    for end in ends {
+        serde_json::to_writer(&mut bytes, end)?;
+        bytes.push(b'\n');
+    }
+    Ok(bytes)
+}
+
+/// A power cut can damage what was not synced. The tasks of that line and of all later ones are repeated.
+fn parse(bytes: &[u8]) -> Vec<End> {
+    let lines = bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+    lines.map_while(|line| serde_json::from_slice(line).ok()).collect()
 }
 
 /// Reads a task's file of outputs; `None` if it is empty. A task may have put a link or a pipe in its place.
@@ -146,7 +201,7 @@ pub(crate) fn read_output(path: &Path) -> Option<Output> {
 mod tests {
     use std::fs;
 
-    use palisade_runner::{Outcome, Task, Tasks};
+    use palisade_runner::{Task, Tasks};
 
     use super::*;
 
@@ -154,23 +209,54 @@ mod tests {
         End { serial, outcome: Outcome::Exited(0), ms: (1, 2), log_end: 0, output: None }
     }
 
-    #[test]
-    fn only_synced_ends_are_reported_and_a_damaged_line_is_dropped() {
+    /// The journal of a runner whose tasks 1 to 3 have no stored result.
+    fn runner() -> (tempfile::TempDir, Journal, Grant) {
         let root = tempfile::tempdir().unwrap();
-        let dir = InstanceDir::new(root.path());
         let tasks = (1..4).map(|serial| Task { serial, ..Task::default() }).collect();
         let grant = Grant { tasks: Tasks(tasks), timeout_ms: None };
-        let mut journal = Journal::open(&dir, &grant).unwrap();
+        let journal = Journal::open(&InstanceDir::new(root.path()), &grant).unwrap();
+        (root, journal, grant)
+    }
+
+    #[test]
+    fn a_reboot_keeps_only_the_ends_whose_files_were_synced() {
+        let (_root, mut journal, grant) = runner();
+        let dir = journal.dir.clone();
 
         [0, 1].iter().for_each(|serial| journal.append(&end(*serial)).unwrap());
-        assert_eq!(dir.read_journal(true).unwrap(), []);
-        journal.sync(&grant).unwrap();
+        let sync_files = || {
+            assert_eq!(dir.read_journal(false).unwrap(), [], "JOB-10");
+            Ok(())
+        };
+        journal.sync(&grant, sync_files).unwrap();
         journal.append(&end(2)).unwrap();
         assert_eq!(dir.read_journal(true).unwrap(), [end(0), end(1)]);
 
         journal.file.write_all(b"{\"serial\":3,\0\0").unwrap();
-        Journal::open(&dir, &grant).unwrap();
-        assert_eq!(dir.read_journal(true).unwrap(), [end(1), end(2)]);
+        Journal::open(&dir, &grant).unwrap().sync(&grant, || Ok(())).unwrap();
+        assert_eq!(dir.read_journal(true).unwrap(), [end(1)]);
+    }
+
+    #[test]
+    fn a_killed_runner_loses_no_end() {
+        let (_root, mut journal, grant) = runner();
+        journal.append(&end(1)).unwrap();
+        journal.sync(&grant, || Ok(())).unwrap();
+        journal.append(&end(2)).unwrap();
+
+        (0..2).for_each(|_| journal.dir.commit_pending(|| Ok(())).unwrap());
+        assert_eq!(journal.dir.read_journal(true).unwrap(), [end(1), end(2)]);
+    }
+
+    #[test]
+    fn a_success_whose_files_cannot_be_synced_is_a_failure() {
+        let (_root, mut journal, grant) = runner();
+        let failed = End { outcome: Outcome::Exited(3), ..end(2) };
+        [&end(1), &failed].iter().for_each(|end| journal.append(end).unwrap());
+        journal.sync(&grant, || Err(Problem::new("SYNC_FAILED", "broken"))).unwrap();
+
+        let outcome = Outcome::NotStarted("SYNC_FAILED".into(), "broken".into());
+        assert_eq!(journal.dir.read_journal(true).unwrap(), [End { outcome, ..end(1) }, failed]);
     }
 
     #[test]

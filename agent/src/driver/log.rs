@@ -48,6 +48,8 @@ pub struct Writer {
     sequence: u64,
     bytes_max: u64,
     files_max: u32,
+    /// Its first file is kept for as long as any.
+    is_of_task: bool,
     lost_bytes: u64,
     /// When it last marked the start of a gap.
     noted_ms: Option<u64>,
@@ -67,10 +69,17 @@ impl Writer {
             sequence: 0,
             bytes_max,
             files_max,
+            is_of_task: false,
             lost_bytes: 0,
             noted_ms: None,
             latest_ms: 0,
         }
+    }
+
+    /// The log of a task loses its middle, not its start. A runner's has the output of the earlier copies there.
+    #[must_use]
+    pub(crate) fn of_task(self, is_of_task: bool) -> Self {
+        Self { is_of_task, ..self }
     }
 
     /// Appends a stream's output. If the write fails, the output is lost and the log notes that later, because logging
@@ -160,7 +169,7 @@ impl Writer {
     fn keep(&self, file: &File) {
         let dir = segments::link_of(&self.path);
         let _ = segments::keep(&dir, file)
-            .and_then(|()| segments::trim(&dir, self.bytes_max, self.files_max));
+            .and_then(|()| segments::trim(&dir, self.bytes_max, self.files_max, self.is_of_task));
     }
 
     /// Records that output is missing here. Readers see that as they see a deleted file.
@@ -210,6 +219,13 @@ pub(crate) fn open_files(path: &Path) -> io::Result<Vec<File>> {
     }
     files.reverse();
     Ok(files)
+}
+
+/// Puts the files of the log at `path` on the disk, with their names.
+pub(crate) fn sync(path: &Path) -> io::Result<()> {
+    let files = open_files(path)?;
+    files.iter().try_for_each(File::sync_data)?;
+    if files.is_empty() { Ok(()) } else { palisade_files::sync_parent(path) }
 }
 
 fn numbered(path: &Path, number: u32) -> PathBuf {
@@ -309,6 +325,24 @@ impl Reader {
                 break;
             }
             left -= found;
+        }
+        Ok(reader)
+    }
+
+    /// As [`Reader::open`], but without a tail a task's log begins with its first kept file.
+    pub(crate) fn of(path: PathBuf, tail_lines: u32, is_of_task: bool) -> io::Result<Self> {
+        let mut reader = Self::open(path, tail_lines)?;
+        let Some(dir) =
+            reader.kept.as_ref().filter(|_| is_of_task && tail_lines == 0 && reader.is_after_gap)
+        else {
+            return Ok(reader);
+        };
+        let first = if_found(segments::list(dir))?.and_then(|all| all.first().copied());
+        if let Some((number, inode)) = first
+            && let Some(file) = if_found(File::open(segments::path(dir, number)))?
+        {
+            reader.is_after_gap = sequence(&file)? > 0;
+            (reader.inode, reader.file) = (inode, Some(file));
         }
         Ok(reader)
     }

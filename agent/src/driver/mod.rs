@@ -33,6 +33,7 @@ pub mod settings;
 mod shim_command;
 mod signal;
 mod size;
+mod task_end;
 pub(crate) mod tree;
 mod user;
 mod work;
@@ -51,6 +52,7 @@ pub(crate) use process::{boot_id_or_empty, root::allows_root};
 pub use shim_command::ShimCommand;
 pub use signal::SignalName;
 pub(crate) use size::Size;
+pub(crate) use task_end::TaskConfig;
 pub(crate) use user::{User, is_default as is_default_user, isolated_uid, lookup as lookup_user};
 
 /// What an instance's process is doing.
@@ -428,6 +430,11 @@ pub trait Driver: Send + Sync + 'static {
     /// tasks, sidecars and shared mounts too. This needs [`Driver::takes_content`] and a [`Driver::kill_target`].
     fn takes_settings(&self) -> bool {
         false
+    }
+
+    /// Deletes the scratch files of a job's task that will not run again, if this driver has it. Its log stays.
+    fn drop_scratch(&self, _id: &str) -> BoxFuture<'static, Result<(), Problem>> {
+        Box::pin(async { Ok(()) })
     }
 
     /// The node has a new spec with these tasks, of any driver. It must not block.

@@ -95,6 +95,7 @@ impl LogLimits {
             attach: None,
             restarts_after_stop: !super::settings::runs_once(spec),
             runner: runner(spec, entries),
+            task: super::settings::task(spec),
         })
     }
 }

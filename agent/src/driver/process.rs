@@ -18,13 +18,14 @@ use futures::future::BoxFuture;
 use tokio::{net::unix::pipe, sync::Semaphore};
 
 use super::{
-    Details, Driver, Instance, Meter, Problem, Process, ShimCommand, SignalName, Start, Usage,
+    Details, Driver, Instance, Meter, Problem, Process, RunConfig, ShimCommand, SignalName, Start,
+    Usage,
     access::{self, Counters, Dial, Execution},
     attach::{Attachment, CLIENT_AWAITED, Clients},
     listeners::{self, Holder},
     log,
     prepare::{LogLimits, io_problem},
-    tree,
+    read_json, tree,
 };
 use crate::system::{
     cgroup::{self, Bases},
@@ -360,13 +361,27 @@ impl Driver for ProcessDriver {
                 format!("this node has no instance `{id}`"),
             ));
         }
-        log::Reader::open(dir.log(), tail_lines)
+        let config = read_json::<RunConfig>(&dir.run());
+        let is_task = config.map(|config| config.is_some_and(|config| config.task.is_some()));
+        is_task
+            .and_then(|is_task| log::Reader::of(dir.log(), tail_lines, is_task))
             .map_err(|error| io_problem("cannot read the log", &error))
     }
 
     fn remove(&self, id: &str) -> BoxFuture<'static, Result<(), Problem>> {
         let id = id.to_owned();
         self.run(move |inner| inner.remove(&id))
+    }
+
+    fn drop_scratch(&self, id: &str) -> BoxFuture<'static, Result<(), Problem>> {
+        let id = id.to_owned();
+        self.run(move |inner| match inner.inspect(&id)?.map(|instance| instance.process) {
+            Some(Process::Ended(_)) => {
+                let dropped = inner.dir(&id)?.drop_scratch();
+                dropped.map_err(|error| io_problem("cannot delete the scratch files", &error))
+            }
+            _ => Ok(()),
+        })
     }
 
     fn exec(&self, id: &str, command: Vec<String>) -> BoxFuture<'static, Result<i32, Problem>> {

@@ -86,10 +86,16 @@ pub(crate) fn shortage(dir: &Path) -> io::Result<u64> {
 }
 
 /// Keeps one log within the budget of the whole node, and off a full disk. This holds while no agent runs.
-pub(crate) fn trim(dir: &Path, bytes_each: u64, files_in_use: u32) -> io::Result<()> {
+pub(crate) fn trim(
+    dir: &Path,
+    bytes_each: u64,
+    files_in_use: u32,
+    spares_first: bool,
+) -> io::Result<()> {
     let budget = crate::system::durable::read(&dir.join("..").join(BUDGET_FILE))?;
     let budget = budget.and_then(|text| str::from_utf8(&text).ok()?.parse::<u64>().ok());
-    let all = list(dir)?;
+    let mut all = list(dir)?;
+    all.drain(..usize::from(spares_first).min(all.len()));
     let spare = (all.len() as u64).saturating_sub(files_in_use.into());
     let over = spare.saturating_sub(budget.unwrap_or(0) / bytes_each.max(1));
     let count = over.max(shortage(dir)?.div_ceil(bytes_each.max(1))).min(spare);

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 
 pub use palisade_node_config::instance::{Role, Settings, instance_of};
-use palisade_node_config::{disks::PAUSED_LABEL, wire};
+use palisade_node_config::{disks::PAUSED_LABEL, instance::TASK_LABEL, wire};
 use palisade_proto::agent::{InstanceSpec, NodeSpec};
 
-use super::Problem;
+use palisade_runner::LAST_ATTEMPT_LABEL;
+
+use super::{Problem, TaskConfig};
 
 /// The settings of a task. The agent starts none whose settings it cannot read.
 #[must_use]
@@ -37,6 +39,23 @@ pub(crate) fn driver_name(spec: &InstanceSpec) -> String {
 /// Whether an instance stays down after the agent has stopped it for lack of contact, as an exclusive task does.
 pub(crate) fn runs_once(spec: &InstanceSpec) -> bool {
     spec.labels.contains_key("palisade.once")
+}
+
+/// Whether it belongs to a job.
+pub(crate) fn is_task(spec: &InstanceSpec) -> bool {
+    spec.labels.contains_key(TASK_LABEL)
+}
+
+/// What is particular to it, if it belongs to a job.
+pub(crate) fn task(spec: &InstanceSpec) -> Option<TaskConfig> {
+    let is_synced = !palisade_state::planted::named("task-files-not-synced");
+    let writable = spec.mounts.iter().filter(|mount| !mount.read_only && is_synced);
+    let has_request = spec.resources.is_some_and(|all| all.memory_request_bytes > 0);
+    is_task(spec).then(|| TaskConfig {
+        writable: writable.map(|mount| mount.host_path.clone().into()).collect(),
+        oom_score_adj: if has_request { 500 } else { 1000 },
+        is_last_attempt: spec.labels.contains_key(LAST_ATTEMPT_LABEL),
+    })
 }
 
 /// Whether an instance would keep data in a `VOLUME` of its image, although all its data needs a standby.

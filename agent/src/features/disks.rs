@@ -1,25 +1,28 @@
-//! Measures the node's file systems, reports them as conditions, and keeps the reserve.
+//! Measures the node's file systems, reports them as conditions, and keeps the reserve. When space is short, it deletes
+//! the scratch files of tasks and unused uploads.
 
 use std::{
     collections::BTreeSet,
+    io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
+use palisade_proto::agent::{InstanceSpec, Wanted};
 use palisade_values::size::rounded;
 use serde::Serialize;
 use serde_json::json;
 
 use super::{Agent, Hooks};
 use crate::{
-    driver::Drivers,
-    engine::Handle,
+    driver::{Drivers, settings::is_task},
+    engine::{Assignment, Feature, Handle},
     port::Rt,
     storage::Disks,
     system::{
-        absolute, blocking,
+        absolute, blocking, lock,
         space::{Level, Space, reserve},
     },
     uploads::Uploads,
@@ -96,10 +99,41 @@ fn measure(dirs: &[PathBuf], before: &[FileSystem], disks: &Disks) -> Vec<FileSy
     dirs.iter().filter_map(one).collect()
 }
 
+/// The ids of the tasks that will not run again, and may have left scratch files.
+#[derive(Default)]
+struct Finished(Mutex<Vec<String>>);
+
+impl Feature for Finished {
+    fn follow(&self, node: &Assignment<'_>) {
+        let is_finished = |spec: &&InstanceSpec| is_task(spec) && spec.wanted() == Wanted::Offline;
+        *lock(&self.0) =
+            node.spec.instances.iter().filter(is_finished).map(|spec| spec.id.clone()).collect();
+    }
+}
+
+impl Finished {
+    /// Deletes their scratch files if one of these directories is short of space. Returns the first error.
+    async fn give_way(&self, drivers: &Drivers, dirs: Vec<PathBuf>) -> io::Result<()> {
+        let ids = lock(&self.0).clone();
+        let is_low = |dir: &PathBuf| Space::of(dir).is_ok_and(|space| space.is_below(Level::Low));
+        if ids.is_empty() || !blocking(move || dirs.iter().any(is_low)).await? {
+            return Ok(());
+        }
+        let mut outcome = Ok(());
+        for id in &ids {
+            for driver in drivers.values() {
+                outcome = outcome.and(driver.drop_scratch(id).await);
+            }
+        }
+        outcome.map_err(io::Error::other)
+    }
+}
+
 pub(super) fn open(agent: &mut Agent) -> Hooks {
     let disks = agent.content.volumes().disks;
     let Agent { rt, engine, drivers, uploads, config, tasks, .. } = agent;
     let dir = absolute(&config.data_dir);
+    let finished = Arc::new(Finished::default());
     tasks.push(Box::pin(run(
         rt.clone(),
         engine.clone(),
@@ -107,8 +141,9 @@ pub(super) fn open(agent: &mut Agent) -> Hooks {
         drivers.clone(),
         uploads.clone(),
         disks,
+        finished.clone(),
     )));
-    None
+    Some(finished)
 }
 
 async fn run(
@@ -118,16 +153,19 @@ async fn run(
     drivers: Drivers,
     uploads: Uploads,
     disks: Arc<Disks>,
+    finished: Arc<Finished>,
 ) {
     let (mut reported, mut was_failing) = (Vec::<FileSystem>::new(), false);
     loop {
         let dirs = directories(&data_dir, &drivers);
+        let dropped = finished.give_way(&drivers, dirs.clone()).await;
         let (before, uploads) = (reported.clone(), uploads.clone());
         let disks = disks.clone();
         let check = move || {
             (uploads.free_space(0).and(reserve::fill(&dirs[0])), measure(&dirs, &before, &disks))
         };
         let (outcome, now) = blocking(check).await.unwrap_or_else(|error| (Err(error), Vec::new()));
+        let outcome = outcome.and(dropped);
         if let (Err(error), false) = (&outcome, was_failing) {
             tracing::warn!(%error, "cannot free or reserve disk space");
         }

@@ -174,6 +174,9 @@ fn prepare(dir: &InstanceDir, args: &[OsString]) -> Result<(RunConfig, PathBuf, 
     let name = group_name(dir, &config);
     let mut cgroup = Cgroup::create(&config.cgroup_bases, &name, &config.limits, Cgroup::enter);
     limit(&config.limits, &mut cgroup);
+    if let Some(Err(error)) = config.task.as_ref().map(|task| yield_memory(task.oom_score_adj)) {
+        cgroup.not_enforced.push(format!("oom_score_adj: {error}"));
+    }
     let refusal = cgroup.refusal(&config.limits).filter(|_| config.needs_limits);
     let process = ProcessId::of(std::process::id());
     let state = RunState {
@@ -200,6 +203,15 @@ fn prepare(dir: &InstanceDir, args: &[OsString]) -> Result<(RunConfig, PathBuf, 
         command.stdin(input);
     }
     Ok((config, file, command))
+}
+
+/// Has the kernel kill this process and its children before a service when memory runs out.
+fn yield_memory(score: u16) -> io::Result<()> {
+    match std::fs::write("/proc/self/oom_score_adj", score.to_string()) {
+        // Its agent has a higher score, which it cannot go below.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        written => written,
+    }
 }
 
 /// Groups are named on the whole machine, and another agent on it may have the same instance id.

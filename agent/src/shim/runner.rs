@@ -58,6 +58,8 @@ pub(super) struct Runner<'a> {
     low_water: usize,
     /// When the oldest unsynced end must be synced.
     sync_at: Option<Instant>,
+    /// The Unix time up to which the tasks' files are synced.
+    synced_ms: u64,
     oom_kills: u64,
     output_bytes: usize,
 }
@@ -68,7 +70,6 @@ impl<'a> Runner<'a> {
         let granted = run.dir.granted_bell()?;
         let grant: Grant = read_json(&run.dir.grant())?.unwrap_or_default();
         let journal = Journal::open(run.dir, &grant)?;
-        // After a reboot, it continues with the task that was interrupted.
         let ended = Vec::from_iter(run.dir.read_journal(false)?.iter().map(|end| end.serial));
         let queue = grant.tasks.0.iter().filter(|task| !ended.contains(&task.serial));
         let queue = VecDeque::from_iter(queue.cloned());
@@ -76,6 +77,7 @@ impl<'a> Runner<'a> {
             next_serial: grant.tasks.0.last().map_or(0, |task| task.serial + 1),
             low_water: queue.len() / 2,
             sync_at: None,
+            synced_ms: run.state.started_at_ms,
             oom_kills: 0,
             output_bytes: 0,
             run,
@@ -90,6 +92,10 @@ impl<'a> Runner<'a> {
     /// Runs tasks until the runner is stopped, its spawner dies, or another runner should take its place. Returns how
     /// many kills for lack of memory belong to the tasks that have an end.
     pub(super) fn run(mut self) -> io::Result<u64> {
+        // After a reboot, the log can end with the output of any task that has no end. Only one may continue it.
+        if self.run.config.previous.is_some() && self.queue.len() > 1 {
+            return Ok(0);
+        }
         while let Some(task) = self.next_task()? {
             let Some(end) = self.run_task(&task)? else { break };
             self.record(&end)?;
@@ -239,7 +245,7 @@ impl<'a> Runner<'a> {
 
     /// Prepares the next task. If this runner is not fit for one, its exit returns the tasks that it has not started.
     fn can_continue(&mut self) -> bool {
-        // Rotation must not delete the output of earlier tasks, and a report must stay small.
+        // Rotation spares only the log's first file, and a report must stay small.
         if self.run.pump.log_position() > self.run.config.log_bytes_max
             || self.output_bytes > OUTPUT_BYTES_MAX
         {
@@ -283,7 +289,9 @@ impl<'a> Runner<'a> {
 
     fn sync(&mut self) -> io::Result<()> {
         if self.sync_at.take().is_some() {
-            self.journal.sync(&self.grant)?;
+            let Run { dir, config, .. } = self.run;
+            let since_ms = std::mem::replace(&mut self.synced_ms, now_ms());
+            self.journal.sync(&self.grant, || dir.sync_task(config, since_ms))?;
         }
         Ok(())
     }

@@ -73,7 +73,12 @@ pub(super) fn detached(args: &Args) -> io::Result<()> {
     };
     let ran_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
     Cgroup::remove(&cgroups);
-    dir.write_exit(&config, &Ended { ran_ms, ..ended })
+    dir.finish(&config, Ended { ran_ms, ..ended })
+}
+
+fn writer(dir: &InstanceDir, config: &RunConfig) -> log::Writer {
+    log::Writer::new(dir.log(), config.log_bytes_max, config.log_files_max)
+        .of_task(config.task.is_some())
 }
 
 fn end_of(run: u32, cause: Cause) -> Ended {
@@ -114,8 +119,7 @@ fn run(
         .read_until(b'\n', &mut answer)
         .map_err(|error| failed("cannot read from the launcher", &error))?;
     drop(stdin);
-    let log = log::Writer::new(dir.log(), config.log_bytes_max, config.log_files_max);
-    let mut pump = Pump::new(pipes.out, pipes.err, log);
+    let mut pump = Pump::new(pipes.out, pipes.err, writer(dir, config));
     children.set_main(child.id());
     let process = pidfd_open(Pid::from_child(&child), PidfdFlags::empty())
         .map_err(|error| failed("cannot wait for the workload", &error.into()))?;
@@ -206,14 +210,13 @@ pub(super) fn attach(args: &Args) -> io::Result<()> {
     dir.write_state(&state)?;
     notify_agent();
     let began = Instant::now();
-    let log = log::Writer::new(dir.log(), config.log_bytes_max, config.log_files_max);
-    let mut pump = Pump::new(out, err, log);
+    let mut pump = Pump::new(out, err, writer(dir, &config));
     pump.until_gone(process.as_fd(), &mut children, None)?;
     wind_down(dir, &state, &mut pump, &mut children);
     let out_of_memory = state.oom_kills() > 0;
     let ran_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
     Cgroup::remove(&state.cgroups);
-    dir.write_exit(&config, &Ended { ran_ms, out_of_memory, ..end_of(state.run, Cause::Unknown) })
+    dir.finish(&config, Ended { ran_ms, out_of_memory, ..end_of(state.run, Cause::Unknown) })
 }
 
 /// Closes standard output. The agent reads it to EOF, which signals that the start has succeeded or failed.

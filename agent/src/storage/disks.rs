@@ -169,7 +169,8 @@ impl Disks {
             return Ok(None);
         }
         let mut disk = describe(&dir, id)?;
-        disk.trash_ms = trashed.map(|(at_ms, _)| (at_ms, at_ms.saturating_add(self.keep_ms)));
+        disk.trash_ms =
+            trashed.map(|(at_ms, _)| (at_ms, at_ms.saturating_add(self.keep_ms_of(&disk))));
         disk.dropped_snapshots = snapshots::dropped(&dir);
         disk.snapshots = snapshots::present(&dir);
 

@@ -8,7 +8,10 @@
 
 use std::{fs, io, os::unix::fs::DirBuilderExt, sync::MutexGuard};
 
-use palisade_node_config::disks::{CHANGED, Removal};
+use palisade_node_config::{
+    disks::{CHANGED, Disk, Removal},
+    volume_names::is_workspace,
+};
 
 use super::{
     disks::{Changes, Disks, PREFIX, describe},
@@ -26,6 +29,8 @@ const DELETED: &str = "deleted-";
 const PURGING: &str = "purging-";
 /// For this long, a volume is purged only from a full disk, so that a mistake can still be undone.
 const RECENT_MS: u64 = 3_600_000;
+/// The longest that the trash keeps the workspace of a run.
+const WORKSPACE_KEEP_MS: u64 = 24 * 3_600_000;
 /// Nothing expires for this long after a start or a jump of the clock: the clock may be wrong, and while the node was
 /// off, nobody could undelete.
 pub(super) const STEADY_MS: u64 = 6 * 3_600_000;
@@ -34,6 +39,18 @@ pub(super) const STEADY_MS: u64 = 6 * 3_600_000;
 pub(crate) fn parse(name: &str) -> Option<(u64, &str)> {
     let (at_ms, id) = name.strip_prefix(DELETED)?.split_once('-')?;
     Some((at_ms.parse().ok()?, id))
+}
+
+/// A volume in the trash.
+struct Trashed<'a> {
+    id: &'a str,
+    /// When it got there.
+    at_ms: u64,
+    has_expired: bool,
+    /// Another node has its data.
+    is_spare: bool,
+    /// Below this level of free space, it goes early.
+    level: Level,
 }
 
 impl Disks {
@@ -124,36 +141,63 @@ impl Disks {
         self.storage(id).mount(&self.pools).map_err(fail)
     }
 
-    /// Whether the node's disk, or a pool that needs more of it, is at the level at which the trash is purged.
-    pub(crate) fn is_space_short(&self, is_recent: bool) -> io::Result<bool> {
-        let level = if is_recent { Level::Full } else { Level::Trash };
+    /// Whether the node's disk, or a pool that needs more of it, is below a level.
+    pub(crate) fn is_space_short(&self, level: Level) -> io::Result<bool> {
         Ok(Space::of(&self.root)?.is_below(level) || self.pools.is_any_starved(level))
     }
 
-    /// Purges what has expired, and while space is short, spare copies and then the oldest. `steady_ms` is how long
-    /// the agent has run since its start or the last jump of the clock.
+    /// How long the trash keeps a volume.
+    pub(super) fn keep_ms_of(&self, disk: &Disk) -> u64 {
+        if is_workspace(&disk.label.name) {
+            self.keep_ms.min(WORKSPACE_KEEP_MS)
+        } else {
+            self.keep_ms
+        }
+    }
+
+    /// The directory of this name, if it is in the trash.
+    fn trashed<'a>(&self, name: &'a str, (wall_ms, steady_ms): (u64, u64)) -> Option<Trashed<'a>> {
+        let (at_ms, id) = parse(name)?;
+        // One without a readable description counts as a volume of the usual kind.
+        let disk = describe(&self.root.join(name), id).unwrap_or_default();
+        let keep_ms = self.keep_ms_of(&disk);
+        let level = if is_workspace(&disk.label.name) {
+            Level::Low
+        } else if wall_ms.abs_diff(at_ms) < RECENT_MS {
+            Level::Full
+        } else {
+            Level::Trash
+        };
+        Some(Trashed {
+            id,
+            at_ms,
+            has_expired: at_ms.saturating_add(keep_ms) <= wall_ms
+                && steady_ms >= keep_ms.min(STEADY_MS),
+            is_spare: disk.is_replaced() || disk.is_standby(),
+            level,
+        })
+    }
+
+    /// Purges what has expired, and while space is short, workspaces, spare copies and then the oldest. `times` is the
+    /// Unix time, and how long the agent has run since its start or the last jump of the clock.
     pub(crate) fn empty_trash(
         &self,
-        (wall_ms, steady_ms): (u64, u64),
-        mut is_space_short: impl FnMut(bool) -> io::Result<bool>,
+        times: (u64, u64),
+        mut is_space_short: impl FnMut(Level) -> io::Result<bool>,
     ) -> io::Result<()> {
-        let mut names = self.names()?;
-        let mut ended = Ok(());
-        let has_expired = |at_ms: u64| {
-            at_ms.saturating_add(self.keep_ms) <= wall_ms
-                && steady_ms >= self.keep_ms.min(STEADY_MS)
-        };
-        names.sort_by_cached_key(|name| {
-            let (at_ms, id) = parse(name)?;
-            let is_spare = describe(&self.root.join(name), id)
-                .is_ok_and(|disk| disk.is_replaced() || disk.is_standby());
-            Some((!has_expired(at_ms), !is_spare, at_ms))
+        let names = self.names()?;
+        let mut all = Vec::from_iter(names.iter().map(|name| (name, self.trashed(name, times))));
+        all.sort_by_key(|(_, trashed)| {
+            trashed
+                .as_ref()
+                .map(|one| (!one.has_expired, one.level != Level::Low, !one.is_spare, one.at_ms))
         });
-        for name in &names {
+
+        let mut ended = Ok(());
+        for (name, trashed) in all {
             let mut changes = self.lock();
-            if let Some((at_ms, id)) = parse(name) {
-                let has_expired = has_expired(at_ms);
-                if !has_expired && !is_space_short(wall_ms.abs_diff(at_ms) < RECENT_MS)? {
+            if let Some(Trashed { id, has_expired, level, .. }) = trashed {
+                if !has_expired && !is_space_short(level)? {
                     continue;
                 }
                 let reason = if has_expired { "expired" } else { "space" };
@@ -215,7 +259,7 @@ mod tests {
         }
         let mut is_short = true;
         disks.empty_trash((u64::MAX, STEADY_MS - 1), |_| Ok(false)).unwrap();
-        disks.empty_trash((RECENT_MS, 0), |is_recent| Ok(!is_recent)).unwrap();
+        disks.empty_trash((RECENT_MS, 0), |level| Ok(level != Level::Full)).unwrap();
         assert_eq!(
             disks.names().unwrap().len(),
             4,
@@ -255,6 +299,26 @@ mod tests {
             }
             let mut is_short = true;
             disks.empty_trash((3, 0), |_| Ok(std::mem::take(&mut is_short))).unwrap();
+            assert_eq!(disks.names().unwrap(), ["deleted-1-vol_a"]);
+        }
+    }
+
+    #[test]
+    fn a_workspace_is_kept_for_a_day_and_gives_way_to_a_low_disk() {
+        for (wall_ms, is_low) in [(3, true), (WORKSPACE_KEEP_MS + 2, false)] {
+            let (_dir, disks) = disks(&["vol_a", "vol_b"]);
+            let job = format!("jb_{}", "0".repeat(26));
+            let name = palisade_node_config::volume_names::workspace("etl", &job);
+            disks.change("vol_b", |disk| disk.label.name = name).unwrap();
+            for (id, at_ms) in [("vol_a", 1), ("vol_b", 2)] {
+                remove(&disks, json!({"volume": id}), at_ms).unwrap();
+            }
+            disks.empty_trash((WORKSPACE_KEEP_MS, STEADY_MS), |_| Ok(false)).unwrap();
+            assert_eq!(disks.names().unwrap().len(), 2);
+
+            disks
+                .empty_trash((wall_ms, STEADY_MS), |level| Ok(is_low && level == Level::Low))
+                .unwrap();
             assert_eq!(disks.names().unwrap(), ["deleted-1-vol_a"]);
         }
     }

@@ -7,6 +7,7 @@ pub(crate) mod descendants;
 pub(crate) mod dir_lock;
 pub(crate) mod durable;
 pub(crate) mod files;
+pub(crate) mod flush;
 pub(crate) mod links;
 pub(crate) mod oom;
 pub(crate) mod pid;

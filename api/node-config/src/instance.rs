@@ -42,8 +42,8 @@ pub(crate) const RESIZING_TEXT: &str = "waiting for its new CPU or memory";
 /// Precedes the reason in the message of an instance that still runs with its old CPU or memory.
 pub const RESIZE_FAILED_TEXT: &str = "cannot change its CPU or memory";
 
-/// The label of a job's process that is switched off. If it had succeeded before its agent heard of that, the agent
-/// reports it as exited, not as stopped.
+/// The label of a job's process. Its node syncs its files before it reports its end, and it yields memory to services. If it
+/// had succeeded before its agent heard that it was switched off, the agent reports it as exited, not as stopped.
 pub const TASK_LABEL: &str = "palisade.task";
 
 /// The label of a spec whose `task.command` is no entrypoint, so that a one-off command replaces it.

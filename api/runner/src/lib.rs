@@ -15,6 +15,20 @@ pub const OUTPUT_VARIABLE: &str = "PALISADE_OUTPUT";
 /// The most bytes of outputs of one step, with all its copies.
 pub const OUTPUT_BYTES_MAX: usize = 64 * 1024;
 
+/// The label of a task that has no retry left.
+pub const LAST_ATTEMPT_LABEL: &str = "palisade.last-attempt";
+/// The code of a task that exited, but whose files could not be written to the disk.
+pub const SYNC_FAILED: &str = "SYNC_FAILED";
+/// The longest that an attempt waits for news of its end.
+const PATIENCE_MS_MAX: u64 = 10 * 60 * 1000;
+
+/// For how long an attempt waits for a silent node or container engine. The longer it has run, the more is lost by giving
+/// it up.
+#[must_use]
+pub fn patience_ms(ran_ms: u64, is_last_attempt: bool) -> u64 {
+    if is_last_attempt { PATIENCE_MS_MAX } else { ran_ms.min(PATIENCE_MS_MAX) }
+}
+
 /// One attempt of one copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Task {

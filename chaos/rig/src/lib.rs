@@ -18,6 +18,7 @@
 //! and checks. They share [`rig`] and `report`, and those with containers use the Docker engines in `database::engine`.
 //! [`Failover`] cuts the power of whole [`machines`], which `bench swarm` uses too.
 //! [`Snapshots`] takes an app back to its snapshots under faults.
+//! [`Sweeps`] cuts the power under a sweep.
 //! [`Vm`] takes a virtual machine through updates, restores and power cuts.
 //! [`Soak`] runs `load` for a long time and checks for resource leaks.
 
@@ -47,6 +48,7 @@ mod seed;
 mod snapshots;
 mod soak;
 mod store;
+mod sweeps;
 mod vm;
 mod watch;
 
@@ -60,4 +62,5 @@ pub use network::{Network, network_fault_list};
 pub use report::Latencies;
 pub use snapshots::Snapshots;
 pub use soak::Soak;
+pub use sweeps::Sweeps;
 pub use vm::Vm;

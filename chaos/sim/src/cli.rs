@@ -79,6 +79,9 @@ pub struct Sim {
     /// Let several tenants compete for a full pool of four machines, with tasks and services
     #[arg(long, conflicts_with_all = ["mixed", "operator", "data", "deaths", "failover", "snapshots", "backups", "liveness", "writes", "agents"])]
     queue: bool,
+    /// Run sweeps while machines lose their power, and then beside a machine that fails every task
+    #[arg(long, conflicts_with_all = ["mixed", "operator", "data", "deaths", "failover", "snapshots", "backups", "queue", "liveness", "writes", "agents"])]
+    sweeps: bool,
     /// After the usual faults, give a minority of the replicas faults that never heal; implies --agents 4
     #[arg(long, conflicts_with_all = ["operator", "data", "deaths", "failover", "snapshots"])]
     liveness: bool,
@@ -153,6 +156,8 @@ impl Sim {
             Mix::BACKUPS
         } else if self.queue || load == Load::Queue {
             Mix::QUEUE
+        } else if self.sweeps || load == Load::Sweeps {
+            Mix::SWEEPS
         } else if self.operator || matches!(load, Load::Operator(_)) {
             Mix::OPERATOR
         } else {
@@ -174,8 +179,8 @@ impl Sim {
         allowed.retain(|fault| mix.admits(*fault));
         if self.mixed && self.faults.is_none() {
             mix::choose_faults(seed, &mut allowed);
-        } else if mix == Mix::DATA {
-            // These runs spend their time on volumes, so the replicas get only simple faults.
+        } else if mix == Mix::DATA || mix == Mix::SWEEPS {
+            // These runs spend their time on machines, so the replicas get only simple faults.
             allowed.retain(|fault| {
                 fault.needs_machines() || matches!(fault, Fault::Kill | Fault::Isolate)
             });
@@ -239,6 +244,7 @@ impl Sim {
             && !self.snapshots
             && !self.backups
             && !self.queue
+            && !self.sweeps
             && !self.liveness
             && allowed.iter().all(|fault| fault.needs_machines());
         if let (Some(fault), true, None, None) =
@@ -320,6 +326,9 @@ impl Sim {
         if self.queue {
             text.push_str(" --queue");
         }
+        if self.sweeps {
+            text.push_str(" --sweeps");
+        }
         if self.liveness {
             text.push_str(" --liveness");
         }
@@ -346,7 +355,7 @@ impl Sim {
             if is_refused { String::new() } else { format!(" --{name} {count}") }
         };
         let clients = flag("clients", small.options.clients.to_string(), self.mixed);
-        let has_own_machines = self.snapshots || self.backups || self.queue;
+        let has_own_machines = self.snapshots || self.backups || self.queue || self.sweeps;
         let agents = flag("agents", small.options.agents.to_string(), has_own_machines);
         let kept: Vec<String> = small.kept.iter().map(usize::to_string).collect();
         println!(

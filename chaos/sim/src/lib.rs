@@ -122,7 +122,7 @@ pub(crate) const CHECKS: [(&str, &str); 27] = [
 ];
 
 /// The checks of workloads, jobs and services, by id.
-const LIFECYCLE_CHECKS: [(&str, &str); 66] = [
+const LIFECYCLE_CHECKS: [(&str, &str); 68] = [
     ("SAFE-1", "a writer or a stop-first instance starts only after its predecessor is gone"),
     ("SAFE-2", "an instance stays on the node of its volume or host path"),
     ("SAFE-3", "no volume or machine is deleted with data, unless it was named or forced"),
@@ -177,6 +177,8 @@ const LIFECYCLE_CHECKS: [(&str, &str); 66] = [
     ("progress", "every request that can fit starts in the end"),
     ("unkilled", "a task is stopped for other work only if it is interruptible"),
     ("devices", "no device has two holders"),
+    ("durable", "after a power cut, a copy that is recorded as done has its files and its own log"),
+    ("bad node", "with one retry, a node that fails everything at once fails no copy for good"),
     ("JOB-5", "no job step takes effect twice, or before it is stored"),
     ("CRON-1", "each due time of a schedule fires once"),
     ("APP-2", "a deploy runs its one-off step once, before what depends on it"),

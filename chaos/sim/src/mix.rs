@@ -1,8 +1,8 @@
 //! What the operator does in one run.
 //!
 //! With `--mixed`, the seed picks the activities and the faults. A small subset reaches states that a large one rarely
-//! does, because there the other activities keep interrupting it. `--operator`, `--data`, `--snapshots`, `--backups` and
-//! `--queue` are fixed subsets.
+//! does, because there the other activities keep interrupting it. `--operator`, `--data`, `--snapshots`, `--backups`,
+//! `--queue` and `--sweeps` are fixed subsets.
 
 use std::fmt;
 
@@ -41,10 +41,12 @@ pub(crate) enum Activity {
     Backups,
     /// Several tenants compete for a full pool.
     Queue,
+    /// A tenant runs sweeps, at last beside a machine that fails them.
+    Sweeps,
 }
 
 impl Activity {
-    /// Those that a seed can pick. The checks of `Backups` and `Queue` assume that nothing else changes the cluster.
+    /// Those that a seed can pick. The checks of the others assume that nothing else changes the cluster.
     const ALL: [Self; 12] = [
         Self::Workloads,
         Self::Pipelines,
@@ -79,6 +81,7 @@ impl Mix {
     pub(crate) const SNAPSHOTS: Self = Self::of(&[Activity::Snapshots]);
     pub(crate) const BACKUPS: Self = Self::of(&[Activity::Snapshots, Activity::Backups]);
     pub(crate) const QUEUE: Self = Self::of(&[Activity::Queue]);
+    pub(crate) const SWEEPS: Self = Self::of(&[Activity::Sweeps]);
 
     const fn of(activities: &[Activity]) -> Self {
         match activities {

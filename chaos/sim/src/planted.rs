@@ -38,6 +38,8 @@ pub(crate) enum Load {
     Backups,
     /// Machines, and tenants that compete for them.
     Queue,
+    /// Machines, and a tenant that runs sweeps.
+    Sweeps,
     /// Machines that die, or only seem to.
     Deaths,
     /// Machines and their users, with faults that never heal.
@@ -46,7 +48,7 @@ pub(crate) enum Load {
     Failover(Episode),
 }
 
-static NAMED: [Named; 94] = [
+static NAMED: [Named; 96] = [
     ("clock-stays-ahead", &["CLOCK"], Load::Clients),
     ("second-writer", &["SAFE-1"], Load::Operator(Some(Kind::HostPath))),
     ("forget-node", &["SAFE-2"], Load::Operator(Some(Kind::HostPath))),
@@ -70,6 +72,8 @@ static NAMED: [Named; 94] = [
     ("queue-starves-large", &["progress"], Load::Queue),
     ("uninterruptible-task-killed", &["unkilled"], Load::Queue),
     ("device-given-twice", &["devices"], Load::Queue),
+    ("log-range-not-advanced", &["durable"], Load::Sweeps),
+    ("retry-stays-on-node", &["bad node"], Load::Sweeps),
     ("shared-volume-splits", &["SAFE-2"], Load::Operator(Some(Kind::Shared))),
     ("tenant-rm-unchecked", &["SAFE-3"], Load::Operator(Some(Kind::Volume))),
     ("stop-not-inherited", &["SAFE-4"], Load::Operator(Some(Kind::Rolling))),

@@ -1,6 +1,6 @@
 //! `palisade run`: a pipeline of one task.
 
-use std::{ops::ControlFlow, pin::pin, time::Duration};
+use std::{io::IsTerminal, ops::ControlFlow, pin::pin, time::Duration};
 
 use futures::future::{Either, select};
 use palisade_client::{BASE, Call, Client, edge};
@@ -18,7 +18,7 @@ use crate::{
     args::{key_value, positive_duration},
     commands::tunnel::{
         self,
-        attach::{self, Input},
+        attach::{self, Input, Stdout},
     },
     output::{self, Exit, Failure, Outcome, Progress, shown},
 };
@@ -73,6 +73,9 @@ pub struct Run {
     /// Try again this many times if the command fails
     #[arg(long, value_name = "COUNT")]
     retries: Option<u32>,
+    /// Pass on the standard output of every attempt, even to a file or a pipe that has that of a failed one
+    #[arg(long, requires = "retries")]
+    all_output: bool,
     /// Stop an attempt that takes longer than this
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     time_limit: Option<Duration>,
@@ -124,7 +127,8 @@ impl Run {
         let client = session.client()?;
         let job = client.call(self.submit.whose.say(call)).await?.body;
         let input = if self.stdin { Input::Pipe } else { Input::Empty };
-        let step = interruptible(session, &job, stream(&client, &job, input)).await;
+        let mixes_attempts = self.all_output || std::io::stdout().is_terminal();
+        let step = interruptible(session, &job, stream(&client, &job, input, mixes_attempts)).await;
         let step = step.map_err(|failure| match self.stdin {
             true => failure.note("the task is killed unless it has received all of its input"),
             false => failure,
@@ -142,7 +146,7 @@ pub(super) async fn in_foreground(session: &Session, job: &Value, input: Input) 
             None => Some(signal.await),
         }
     };
-    let signal = match select(pin!(stream(&client, job, input)), pin!(stopped)).await {
+    let signal = match select(pin!(stream(&client, job, input, true)), pin!(stopped)).await {
         Either::Left((step, _)) => {
             let step = step?;
             let failed_with = failure_code(&step);
@@ -242,19 +246,38 @@ enum Attempt {
 }
 
 /// Copies the streams of each attempt, and returns the finished step. It fails unless all output was written (`RUN-1`).
-async fn stream(client: &Client, job: &Value, input: Input) -> Outcome<StepRecord> {
-    let mut attempt = 0;
+///
+/// A program that reads stdout would take the output of several attempts for one result. So unless `mixes_attempts`, it gets
+/// that of one at most, and a later success is a failure.
+async fn stream(
+    client: &Client,
+    job: &Value,
+    input: Input,
+    mixes_attempts: bool,
+) -> Outcome<StepRecord> {
+    let (mut attempt, mut stdout) = (0, Stdout::default());
     loop {
         attempt += 1;
         let tunnel = match await_attempt(client, job, attempt).await? {
             Attempt::Started(tunnel) => *tunnel,
             Attempt::NotStarted => continue,
+            Attempt::None(step) if stdout.is_withheld && step.state == JobState::Done => {
+                return Err(withheld(job));
+            }
             Attempt::None(step) => return Ok(*step),
         };
-        if attempt > 1 {
+        stdout.is_withheld = stdout.is_used && !mixes_attempts;
+        if stdout.is_withheld {
+            output::say(format!(
+                "attempt {attempt}; its standard output is withheld, which --all-output prevents"
+            ));
+        } else if attempt > 1 {
             output::say(format!("attempt {attempt}"));
         }
-        if !attach::copy(tunnel, input).await.map_err(|failure| incomplete(job, failure))? {
+        if !attach::copy(tunnel, input, &mut stdout)
+            .await
+            .map_err(|failure| incomplete(job, failure))?
+        {
             // Stdout was closed: cancel the job, as `SIGPIPE` would end a local command.
             cancel(client, job).await?;
             std::process::exit(BROKEN_PIPE);
@@ -306,6 +329,17 @@ async fn await_attempt(client: &Client, job: &Value, attempt: usize) -> Outcome<
             Either::Right(((), unfinished)) => opening = Some(unfinished),
         }
     }
+}
+
+fn withheld(job: &Value) -> Failure {
+    let id = selector(job).job;
+    Failure::new(
+        Exit::Error,
+        "the task has succeeded, but standard output has the output of an attempt that failed",
+    )
+    .hint(format!(
+        "`palisade job logs {id}` has each attempt; `--all-output` passes on the output of all"
+    ))
 }
 
 fn incomplete(job: &Value, failure: Failure) -> Failure {

@@ -152,7 +152,7 @@ impl Why {
                 let whose = Whose::named(&workload.tenant);
                 return self.ask(client, Some(Kind::Workload), workload.id.as_str(), &whose).await;
             }
-            Named::Job(job) => (runs::of_job(job)?, &[][..]),
+            Named::Job(job) => (runs::of_job(client, job).await?, &[][..]),
             Named::App(app) => (runs::of_app(app), app.members.as_slice()),
             Named::Schedule(schedule) => (runs::of_schedule(schedule)?, &[][..]),
         };

@@ -12,6 +12,8 @@ use crate::{
 
 /// The field of a rerun's data that names, for each sweep, the job with its earlier results.
 pub(crate) const EARLIER_JOBS: &str = "earlierJobs";
+/// The field of a job's data that limits its sweeps without requests at every size. Jobs of release 0.8.0 lack it.
+pub(crate) const PER_CPU: &str = "runnersPerCpu";
 
 pub(crate) fn run(
     step: &mut Step<'_>,
@@ -29,9 +31,8 @@ pub(crate) fn run(
     task.count =
         own.count.map_or_else(|| u32::try_from(items.len()), Ok).map_err(Error::internal)?;
 
-    // Fewer copies than this may all run at once, as they would as separate steps.
     let needs = OneOff::new(&task.spec).amounts();
-    let is_unbounded = task.count > SEPARATE_COPIES_MAX
+    let is_per_cpu = (step.data[PER_CPU] == true || task.count > SEPARATE_COPIES_MAX)
         && own.slot.is_none()
         && (needs.cpu_milli, needs.memory_bytes) == (0, 0)
         && needs.counted.is_empty();
@@ -40,7 +41,8 @@ pub(crate) fn run(
         items,
         retries: task.retry_rule(),
         timeout_ms: task.timeout.as_ref().map(Span::ms),
-        per_cpu_of: is_unbounded.then(|| task.spec.pool.clone()),
+        demand: task.demand(step, tx.view())?,
+        is_per_cpu,
         earlier_job: step.data[EARLIER_JOBS][&own.name].as_str().map(str::to_owned),
     };
     step.poll_sweep(tx, &sweep, &|step, tx| task.start(step, tx).map(drop))

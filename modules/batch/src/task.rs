@@ -1,12 +1,12 @@
 //! The step that runs one batch task, with its retries and its time limit.
 
-use palisade_contract::{Code, Error, Result, node::InstanceSpec};
+use palisade_contract::{Code, Error, InstanceId, Result, node::InstanceSpec, ports::Demand};
 use palisade_jobs::{
     Outcome, Retries, Step, StepOutputs,
-    process::{Needs, Phase, Process, Site, TIMED_OUT},
+    process::{Needs, Patience, Phase, Process, Site, TIMED_OUT},
 };
 use palisade_runner::{OUTPUT_LABEL, OUTPUT_VARIABLE};
-use palisade_state::{Tx, json::from_value};
+use palisade_state::{Tx, View, json::from_value};
 use palisade_values::template;
 use palisade_workloads::{
     spec::{Span, WorkloadSpec},
@@ -142,6 +142,17 @@ impl Task {
                 return self.start(step, tx);
             }
             step.output("exitCode", process.exit_code);
+            if process.has_not_started
+                && step.excuse_failed_start(tx.view(), &self.demand(step, tx.view())?)?
+            {
+                let Process { node_name, message, .. } = &process;
+                let attempt = step.attempts();
+                let note = format!(
+                    "attempt {attempt} was moved, because {node_name} could not start it: {message}"
+                );
+                step.output("interruption", note);
+                return self.start(step, tx);
+            }
             let is_repeated =
                 palisade_state::planted::named("step-repeated") && step.attempts() == 1;
             let why = match self.keep_outputs(step, tx, &process)? {
@@ -174,6 +185,19 @@ impl Task {
     pub(crate) fn retry_rule(&self) -> Retries {
         let delay_ms = self.retry_delay.as_ref().map_or(RETRY_DELAY_MS, Span::ms);
         Retries { count: self.retries, exit_codes: self.retry_on.clone(), delay_ms }
+    }
+
+    /// Its spec with what the cluster adds.
+    fn completed_spec(&self, view: &View) -> Result<WorkloadSpec> {
+        let mut spec = with_default_limits(view, self.spec.clone())?;
+        spec.mount_written_files(view)?;
+        Ok(spec)
+    }
+
+    /// What an attempt asks of a node if it avoids none.
+    pub(crate) fn demand(&self, step: &Step<'_>, view: &View) -> Result<Demand> {
+        let spec = self.completed_spec(view)?;
+        OneOff::new(&spec).demand_with_volumes(view, &InstanceId::mint(&*step.cx.rt), &self.name)
     }
 
     /// Gives a pipeline's task the outputs of earlier steps, and a file for its own. An only step needs no file.
@@ -216,6 +240,10 @@ impl Task {
     fn supervise(&self, step: &mut Step<'_>, tx: &mut Tx, process: &Process) -> Result<()> {
         if process.phase == Phase::Placing {
             step.show_waiting();
+            if step.attempts() > 1 {
+                let demand = self.demand(step, tx.view())?;
+                step.review_avoided_nodes(tx, process, &demand, &self.retry_rule())?;
+            }
         }
         step.say(process.describe());
         let limit = self.timeout.as_ref().zip(process.assigned_ms);
@@ -264,8 +292,10 @@ impl Task {
         if step.cancelling {
             return Ok(Outcome::Cancelled);
         }
-        let mut task = with_default_limits(tx.view(), self.spec.clone())?;
-        task.mount_written_files(tx.view())?;
+        if step.attempts() > 0 {
+            step.avoid_failed_nodes(tx.view(), &self.demand(step, tx.view())?, &self.retry_rule())?;
+        }
+        let task = self.completed_spec(tx.view())?;
         // Secrets and the tenant's isolation may have changed since the submit.
         let (task, name) = (OneOff::new(&task), &self.name);
         task.admit_continuing(step.cx, tx, &[&self.spec])?;
@@ -297,7 +327,13 @@ impl Task {
             options.settings.attaches_terminal = true;
         }
         let site = Site::Placed(Box::new(demand), task.amounts());
+        // A runner has no task to wait for until its sweep grants it one.
+        let patience = match step.spec.copies {
+            Some(_) => Patience::None,
+            None => Patience::of_attempt(step.counted_attempts() >= self.retries as usize),
+        };
         let needs = Needs {
+            patience,
             priority: self.priority,
             interruptible: self.interruptible,
             ..task.needs(name)

@@ -27,10 +27,12 @@ use crate::{Pipeline, pipeline::PipelineStep};
 const KIND: &str = "batch.workspaces";
 /// How often it checks whether jobs have left the history.
 const HISTORY_POLL_MS: u64 = 10 * 60 * 1000;
-/// How soon it continues after a full batch, or while a workspace is being moved.
+/// How soon it continues while a workspace is being deleted or moved.
 const BUSY_POLL_MS: u64 = 2000;
 /// The most workspaces that one transaction deletes.
 const BATCH_MAX: usize = 50;
+/// How many workspaces of one pipeline the trash keeps.
+const TRASHED_MAX: usize = 5;
 
 /// A run that has used its workspace. The row outlives the volume for as long as a job of the run could be rerun.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -41,6 +43,9 @@ pub(crate) struct WorkspaceRow {
     volume: String,
     /// The ids of the run's jobs.
     jobs: BTreeSet<String>,
+    /// The volume was deleted. If it exists, a user has taken it out of the trash, and it stays.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_deleted: bool,
 }
 
 /// Runs by `<tenant>/<pipeline>/<first job>`.
@@ -83,7 +88,7 @@ impl Workspace {
                 task_volumes::create_workspace(step.cx, tx, step.tenant, &volume)?;
                 tx.enqueue(KIND, &pipeline)?;
                 let jobs = BTreeSet::from([self.first_job.clone()]);
-                WorkspaceRow { tenant: step.tenant.to_owned(), volume, jobs }
+                WorkspaceRow { tenant: step.tenant.to_owned(), volume, jobs, is_deleted: false }
             }
         };
         row.jobs.insert(step.reference.job.clone());
@@ -169,36 +174,36 @@ impl WorkspaceRow {
 /// unless the pipeline has no rows left.
 fn clean(cx: &Context, tx: &mut Tx, pipeline: &str) -> Result<Option<u64>> {
     let view = tx.view().clone();
+    let (tenant, name) = pipeline.split_once('/').unwrap_or_default();
+    let mut is_busy = !task_volumes::trim_deleted_workspaces(cx, tx, tenant, name, TRASHED_MAX)?;
     let mut is_any_kept = false;
-    let mut is_busy = false;
-    let mut deleted = 0;
+    let mut changed = 0;
     for (key, row) in WORKSPACES.with_prefix(&view, format!("{pipeline}/").as_bytes())? {
         let row = row.value;
         let jobs = row.kept_jobs(cx, &view)?;
         let is_over = jobs.is_empty()
             || (jobs.iter().all(JobRecord::is_finished) && jobs.iter().any(has_succeeded));
-        if !is_over {
+        let can_be_rerun = !jobs.iter().all(has_succeeded);
+        if !is_over || (row.is_deleted && can_be_rerun) {
             is_any_kept = true;
             continue;
         }
 
+        // The next check sees what has reached the trash.
+        is_busy = true;
         // This read conflicts with a rerun that is submitted meanwhile.
         tx.get(&WORKSPACES, &key)?;
-        let had_volume = task_volumes::exists(tx, &row.tenant, &row.volume)?;
-        if !task_volumes::purge_workspace(tx, &row.tenant, &row.volume)? {
-            is_busy = true;
+        if !row.is_deleted && !task_volumes::delete_workspace(tx, &row.tenant, &row.volume)? {
             continue;
         }
-        let can_be_rerun = !jobs.iter().all(has_succeeded);
         if can_be_rerun {
-            is_any_kept = true;
+            tx.put(&WORKSPACES, &key, &WorkspaceRow { is_deleted: true, ..row })?;
         } else {
             tx.delete(&WORKSPACES, &key)?;
         }
-
-        deleted += usize::from(had_volume || !can_be_rerun);
-        if deleted == BATCH_MAX {
-            return Ok(Some(BUSY_POLL_MS));
+        changed += 1;
+        if changed == BATCH_MAX {
+            break;
         }
     }
     Ok(if is_busy { Some(BUSY_POLL_MS) } else { is_any_kept.then_some(HISTORY_POLL_MS) })

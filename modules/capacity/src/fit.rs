@@ -92,6 +92,23 @@ pub(crate) fn ever(engine: &Engine, cx: &Context, view: &View, demand: &Demand) 
     })
 }
 
+/// See [`crate::service::Pools::has_open_node`].
+pub(crate) fn on_open_node(
+    engine: &Engine,
+    cx: &Context,
+    view: &View,
+    demand: &Demand,
+) -> Result<bool> {
+    with_pool((engine, cx, view), demand, |index, admitted, _| {
+        let is_allowed = admitted.most > 0 || admitted.lacks_capacity;
+        let mut request = admitted.request.clone();
+        let machines = index.hosts().map(|(_, host)| &host.machine);
+        let closed = machines.filter(|machine| !machine.ready || !machine.schedulable);
+        request.ask.class.excludes.extend(closed.map(|machine| machine.name.clone()));
+        Ok(is_allowed && index.would_fit(&request, Ended::Tasks))
+    })
+}
+
 /// See [`crate::service::Pools::would_fit`].
 pub(crate) fn on_empty(cx: &Context, view: &View, demand: &Demand, node: &Node) -> Result<u64> {
     let mut node = Node { phase: NodePhase::Ready, schedulable: true, ..node.clone() };

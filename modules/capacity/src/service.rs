@@ -112,6 +112,9 @@ pub trait Pools: Send + Sync {
     /// Whether a node of its pool would take a demand if that node were empty, or the pool can grow.
     fn can_ever_fit(&self, cx: &Context, view: &View, demand: &Demand) -> Result<bool>;
 
+    /// Whether a node that takes work now would take a demand once its tasks have ended.
+    fn has_open_node(&self, cx: &Context, view: &View, demand: &Demand) -> Result<bool>;
+
     /// Has this reconciler woken, with a pool's name as its key, whenever [`Pools::pending`] of that pool changes.
     /// Call it in `start`.
     fn subscribe(&self, reconciler: &'static str);
@@ -293,6 +296,10 @@ impl Pools for Engine {
         let scaling = cx.optional_service::<dyn Scaling>();
         Ok(fit::ever(self, cx, view, demand)?
             || scaling.map_or(Ok(false), |scaling| scaling.can_grow(view, &demand.pool))?)
+    }
+
+    fn has_open_node(&self, cx: &Context, view: &View, demand: &Demand) -> Result<bool> {
+        fit::on_open_node(self, cx, view, demand)
     }
 
     fn subscribe(&self, reconciler: &'static str) {

@@ -7,7 +7,7 @@ pub use crate::{
     process::waiting::QueueRecord,
     responses::{JobRecord, JobState, StepCounts, StepRecord},
     sweep::copies::Selection,
-    sweep::{FailureReason, SweepRecord},
+    sweep::{FailingNode, FailureReason, SweepRecord},
 };
 
 /// Lists unfinished and recently finished jobs.

@@ -153,6 +153,7 @@ impl<'a> TxHost<'a> {
             result,
             must_yield_slot,
             runners_started: 0,
+            avoided: process::Avoided::default(),
             failure: None,
         };
         self.faults.last = Some(at.clone());

@@ -20,6 +20,7 @@ mod plans;
 pub mod process;
 mod records;
 mod responses;
+mod retries;
 mod runner;
 mod series;
 mod service;
@@ -47,11 +48,12 @@ pub use plans::{HeldJob, Planner, images_note};
 pub use process::waiting::QueueRecord;
 pub use records::StepRef;
 pub use responses::{JobRecord, JobState, StepCounts, StepRecord};
+pub use retries::Retries;
 pub use runner::RUN_KIND;
 pub use series::{SCHEDULE_PREFIX, Series};
 pub use service::{JobRequest, Jobs};
 pub use step::{Step, StepKind};
-pub use sweep::{COPIES_MAX, FailureReason, Retries, SweepRecord, SweepSpec};
+pub use sweep::{COPIES_MAX, FailingNode, FailureReason, SweepRecord, SweepSpec};
 pub use unfinished::UnfinishedJob;
 
 /// The module.
@@ -138,7 +140,8 @@ impl Module for JobsModule {
     }
 
     fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
-        Ok(Vec::from_iter(process::waiting::finding(cx, view)?))
+        let findings = [process::waiting::finding(cx, view)?, sweep::finding(cx, view)?];
+        Ok(findings.into_iter().flatten().collect())
     }
 
     fn tenants_in_use(&self, view: &View) -> Result<BTreeSet<String>> {

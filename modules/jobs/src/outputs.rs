@@ -68,15 +68,20 @@ impl StepOutputs {
         Ok(Self { key, bytes: row.texts.values().map(String::len).sum(), row })
     }
 
+    /// Whether these would exceed the limit of the step.
+    pub(crate) fn would_overflow(&self, output: &Output) -> bool {
+        output.as_ref().is_ok_and(|text| self.bytes + text.len() > OUTPUT_BYTES_MAX)
+    }
+
     /// Adds what a copy has written. The error says why its attempt fails instead.
     pub fn add(&mut self, index: u32, output: Output) -> Result<(), String> {
-        let text = output.map_err(|why| format!("its outputs {why}"))?;
-        if self.bytes + text.len() > OUTPUT_BYTES_MAX {
+        if self.would_overflow(&output) {
             let kib = OUTPUT_BYTES_MAX / 1024;
             return Err(format!(
                 "the outputs of its step exceed {kib} KiB; use a workspace for data"
             ));
         }
+        let text = output.map_err(|why| format!("its outputs {why}"))?;
         if let Some((number, _)) = lines(&text).find(|(_, pair)| pair.is_none()) {
             return Err(format!(
                 "line {number} of its outputs is not NAME=VALUE, with a name of letters, digits, _ and -"

@@ -181,7 +181,7 @@ impl Jobs {
         publish(tx, "job.submitted", &row);
         let sweeps = SweepRow::of_steps(dag.steps());
         for sweep in &sweeps {
-            tx.put(&SWEEPS, &numbered(&row.id, sweep.step.0), sweep)?;
+            tx.put(&SWEEPS, &numbered(&row.id, sweep.step.position), sweep)?;
         }
         responses::job_with(tx.view(), &row, 0, &sweeps)
     }

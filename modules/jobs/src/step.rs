@@ -6,7 +6,9 @@ use palisade_state::{Fence, Tx, json::from_value};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use crate::{JobRecord, JobRequest, Jobs, StepRef, records::StepRow, runner::WAKE_KIND};
+use crate::{
+    JobRecord, JobRequest, Jobs, StepRef, process::Avoided, records::StepRow, runner::WAKE_KIND,
+};
 
 const MESSAGE_BYTES_MAX: usize = 600;
 const MESSAGE_END_BYTES: usize = 100;
@@ -57,6 +59,8 @@ pub struct Step<'a> {
     pub(crate) must_yield_slot: bool,
     /// How many runners this poll has asked for.
     pub(crate) runners_started: u32,
+    /// The nodes that the processes which this poll starts keep off.
+    pub(crate) avoided: Avoided,
     /// The first failure of a copy in this poll.
     pub(crate) failure: Option<String>,
 }

@@ -6,6 +6,7 @@ use palisade_contract::{
     Check, Context, InstanceId, Problems, Result, instance_options::InstanceOptions,
     node::InstanceSpec, ports::Demand, tenants::Amounts,
 };
+use palisade_instances::volumes;
 use palisade_jobs::process::Needs;
 use palisade_state::{Tx, View};
 use palisade_tenancy::Headroom;
@@ -157,6 +158,19 @@ impl<'a> OneOff<'a> {
         rules.count = self.0.placement.counts_nodes().into();
         rules.attach(&mut demand);
         demand
+    }
+
+    /// As [`OneOff::demand`], and narrowed to the node of the volumes that the instance of this name has so far.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    pub fn demand_with_volumes(self, view: &View, id: &InstanceId, name: &str) -> Result<Demand> {
+        let mut demand = self.demand(id);
+        for volume in self.needs(name).volumes.keys() {
+            let found = volumes::find(view, &self.0.tenant, &volumes::name(name, volume))?;
+            volumes::pin(&mut demand, found.as_slice());
+        }
+        Ok(demand)
     }
 
     /// What the instance takes of its tenant's quotas.

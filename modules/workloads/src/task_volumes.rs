@@ -5,21 +5,24 @@
 )]
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     fmt,
 };
 
 use palisade_contract::{Context, InstanceId, NodeId, Result, scope};
 use palisade_instances::{
+    disks::DISKS,
     upkeep::VolumeJobs,
     volumes::{self, BY_NAME, Deletion, VOLUMES, VolumeRow},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_jobs::process;
-use palisade_node_config::volume_names::is_workspace;
+use palisade_node_config::volume_names::{self, is_workspace};
 use palisade_state::{Tx, View};
 
 pub use crate::remaining_tasks::{RemainingTask, RemainingTasks};
-use crate::{relocation::Group, volumes::delete};
+use crate::{relocation::Group, volume_users::purge_deleted, volumes::delete};
 
 /// A volume that keeps a job's remaining tasks on one node.
 #[derive(Clone, Debug)]
@@ -135,9 +138,9 @@ pub fn may_have_data(tx: &mut Tx, tenant: &str, name: &str) -> Result<bool> {
     Ok(volume.is_some_and(|volume| volume.used || volume.maybe_used || !volume.users.is_empty()))
 }
 
-/// Deletes a workspace and the copies that its moves have left, without the trash. Returns false, and deletes nothing,
+/// Moves a workspace to the trash, and purges the copies that its moves have left. Returns false, and deletes nothing,
 /// while a job works on it: a drain would fail together with its move.
-pub fn purge_workspace(tx: &mut Tx, tenant: &str, name: &str) -> Result<bool> {
+pub fn delete_workspace(tx: &mut Tx, tenant: &str, name: &str) -> Result<bool> {
     let view = tx.view().clone();
     let mut all = Vec::from_iter(volumes::find_in(tx, tenant, name)?);
     for found in VOLUMES.in_order_of(&view, BY_NAME, name) {
@@ -154,8 +157,50 @@ pub fn purge_workspace(tx: &mut Tx, tenant: &str, name: &str) -> Result<bool> {
     }
 
     for volume in all {
-        let how = Deletion { is_automatic: true, purges: true, ..Deletion::default() };
+        let how = Deletion { is_automatic: true, purges: volume.is_aside(), ..Deletion::default() };
         delete::by_id(tx, &volume.id, how)?;
+    }
+    Ok(true)
+}
+
+/// Purges the deleted workspaces of a pipeline, except for the latest `kept`. Returns false while one has yet to reach the
+/// trash of a node that is connected.
+pub fn trim_deleted_workspaces(
+    cx: &Context,
+    tx: &mut Tx,
+    tenant: &str,
+    pipeline: &str,
+    kept: usize,
+) -> Result<bool> {
+    let view = tx.view().clone();
+    let prefix = volume_names::workspace(pipeline, "");
+    let mut deleted = Vec::new();
+    for found in DISKS.in_order_of(&view, BY_NAME, &prefix) {
+        let row = found?.1.value;
+        if !row.name.starts_with(&prefix) {
+            break;
+        }
+        if row.tenant == tenant && row.is_deleted_original() && is_workspace(&row.name) {
+            deleted.push(row);
+        }
+    }
+    deleted.sort_by_key(|row| Reverse(row.disk.trash_ms));
+    for row in deleted.iter().skip(kept) {
+        purge_deleted(cx, tx, &row.id)?;
+    }
+
+    for found in VOLUMES.in_order_of(&view, BY_NAME, &prefix) {
+        let volume = found?.1.value;
+        if !volume.name.starts_with(&prefix) {
+            break;
+        }
+        let node = cx.ports.nodes.get()?.find(&view, &volume.node_name)?;
+        if volume.tenant == tenant
+            && volume.deletion.is_some()
+            && node.is_some_and(|node| node.can_be_asked())
+        {
+            return Ok(false);
+        }
     }
     Ok(true)
 }

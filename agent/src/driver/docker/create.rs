@@ -240,6 +240,8 @@ impl Plan<'_> {
             cpuset_cpus: limits.cpuset_cpus,
             cpuset_mems: limits.cpuset_mems,
             pids_limit: set(pids.into()),
+            oom_score_adj: crate::driver::settings::task(spec)
+                .map(|task| task.oom_score_adj.into()),
             network_mode: Some(if container.host_network { "host" } else { "bridge" }.to_owned()),
             port_bindings: (!container.host_network).then(|| {
                 super::ports::bindings((spec, container), self.settings, &self.context.address)

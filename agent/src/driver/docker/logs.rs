@@ -75,7 +75,8 @@ impl Copier {
         let stored = read_json::<Cursor>(&cursor_file).unwrap_or_default();
         let cursor = stored.filter(|cursor| cursor.container == container);
         let cursor = cursor.unwrap_or(Cursor { container: container.clone(), ..Cursor::default() });
-        let writer = log::Writer::new(entry.log(), LOG_BYTES_MAX, LOG_FILES_MAX);
+        let writer =
+            log::Writer::new(entry.log(), LOG_BYTES_MAX, LOG_FILES_MAX).of_task(entry.is_task());
         let state = CopyState { cursor_file, cursor, writer, replay: Replay::new(), files: None };
         Self { container, state: Arc::new(state.into()) }
     }

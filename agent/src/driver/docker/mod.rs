@@ -576,7 +576,7 @@ impl Driver for DockerDriver {
 
     fn logs(&self, id: &str, tail_lines: u32) -> Result<log::Reader, Problem> {
         let entry = self.inner.entry(id).ok_or_else(|| unknown(id))?;
-        log::Reader::open(entry.log(), tail_lines)
+        log::Reader::of(entry.log(), tail_lines, entry.is_task())
             .map_err(|error| io_problem("cannot read the log", &error))
     }
 
@@ -607,6 +607,16 @@ impl Driver for DockerDriver {
         command: Vec<String>,
     ) -> BoxFuture<'static, Result<(i32, Vec<u8>), Problem>> {
         Box::pin(self.inner.clone().exec(id.to_owned(), command))
+    }
+
+    fn drop_scratch(&self, id: &str) -> BoxFuture<'static, Result<(), Problem>> {
+        let (inner, entry) = (self.inner.clone(), self.inner.entry(id));
+        Box::pin(async move {
+            let has_scratch = |record: &Record| record.kept.is_some() && !record.is_running();
+            let Some(entry) = entry.filter(|entry| entry.read(has_scratch)) else { return Ok(()) };
+            inner.discard_kept(&entry).await;
+            entry.store(|record| record.kept = None).await
+        })
     }
 
     fn follow(&self, tasks: &[palisade_proto::agent::InstanceSpec]) {

@@ -6,11 +6,12 @@
 use std::time::Duration;
 
 use palisade_node_config::container::ENGINE_GRACE_MS;
+use palisade_runner::patience_ms;
 use palisade_state::planted;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    Inner, lock,
+    Inner, lock, now_ms,
     record::{Entry, Record},
     subpaths,
     supervise::end,
@@ -34,6 +35,16 @@ impl Inner {
 
     fn is_engine_overdue(&self) -> bool {
         lock(&self.down_since).is_some_and(|since| since.elapsed() >= GRACE)
+    }
+
+    /// `JOB-9`: whether a task that has exited still waits for the engine to say how.
+    fn awaits_exit_code(&self, record: &Record) -> bool {
+        let Some((task, since)) = record.task.as_ref().zip(*lock(&self.down_since)) else {
+            return false;
+        };
+        let down_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let ran_ms = now_ms().saturating_sub(record.started_at_ms).saturating_sub(down_ms);
+        record.stop_asked_ms.is_none() && down_ms < patience_ms(ran_ms, task.is_last_attempt)
     }
 
     /// As [`Inner::signal`]. Returns nothing if the signal is still up to the engine.
@@ -69,6 +80,9 @@ impl Inner {
             };
 
             let record = entry.get();
+            if cause == Cause::Unknown && self.awaits_exit_code(&record) {
+                continue;
+            }
             let ended = end(&record, cause, None);
             subpaths::release(&self.context.dir, &record.id).await;
             match entry.store(|record| _ = record.end.get_or_insert_with(|| ended.clone())).await {

@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 use super::{lock, now_ms};
 use crate::{
     driver::{
-        Ended, Endpoint, ImageCheck, Instance, Problem, Process, SignalName, StopAsked,
+        Ended, Endpoint, ImageCheck, Instance, Problem, Process, SignalName, StopAsked, TaskConfig,
         prepare::io_problem, read_json, write_json,
     },
     fence::Fence,
@@ -57,6 +57,8 @@ pub(super) struct Record {
     /// Its engine leaves containers running when it stops.
     pub(super) outlives_engine: bool,
     pub(super) started_at_ms: u64,
+    /// The container has written nothing in this run before this time. It may have before `started_at_ms`.
+    pub(super) created_at_ms: u64,
     /// The container's own address, if the node can reach it.
     pub(super) address: Option<IpAddr>,
     /// Published ports: on the node, and in the container.
@@ -104,6 +106,9 @@ pub(super) struct Record {
     /// Why its container lacks the name that it asks for.
     #[serde(skip)]
     pub(super) name_problem: Option<Problem>,
+    /// It is a task of a job.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) task: Option<TaskConfig>,
     pub(super) end: Option<Ended>,
     pub(super) previous: Option<Ended>,
 }
@@ -183,6 +188,10 @@ impl Entry {
 
     pub(super) fn log(&self) -> PathBuf {
         self.dir.join("log")
+    }
+
+    pub(super) fn is_task(&self) -> bool {
+        self.read(|record| record.task.is_some())
     }
 
     pub(super) fn get(&self) -> Record {

@@ -404,6 +404,8 @@ fn new_record(
     let writable = spec.mounts.iter().filter(|mount| !mount.read_only);
     Ok(Record {
         writable_host_paths: Some(writable.map(|mount| mount.host_path.clone().into()).collect()),
+        created_at_ms: now_ms(),
+        task: crate::driver::settings::task(spec),
         id: spec.id.clone(),
         run: start.run,
         restarts: start.restarts,

@@ -7,6 +7,7 @@ use futures::{
     future::{Either, select},
 };
 use palisade_backoff::doubled;
+use palisade_runner::SYNC_FAILED;
 use tokio::time::timeout;
 
 use super::{
@@ -18,7 +19,10 @@ use super::{
     now_ms,
     record::{Entry, Record},
 };
-use crate::driver::{Cause, Ended, Problem, boot_id_or_empty};
+use crate::{
+    driver::{Cause, Ended, Problem, boot_id_or_empty},
+    system::blocking,
+};
 
 const PAUSE_FIRST: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -177,11 +181,16 @@ impl Inner {
         cause: Cause,
         state: Option<&State>,
     ) {
+        let synced = self.sync_task(entry).await;
         let _writing = entry.exclusively().await;
         let record = entry.get();
-        let end = Some(end(&record, cause, state));
+        let end = end(&record, cause, state).after_sync(synced);
+        let is_scratch =
+            record.task.is_some() && end.is_success() && record.stop_asked_ms.is_none();
         // A container that has never run has no files of its own.
-        let kept = record.kept.clone().filter(|_| state.is_some() || record.earlier.is_some());
+        let has_files = state.is_some() || record.earlier.is_some();
+        let kept = record.kept.clone().filter(|_| has_files && !is_scratch);
+        let end = Some(end);
         let note = |record: &mut Record| (record.end, record.kept) = (end.clone(), kept.clone());
         match entry.write(note).await {
             Ok(()) if kept.is_some() => {}
@@ -194,6 +203,14 @@ impl Inner {
         }
         super::subpaths::release(&self.context.dir, &record.id).await;
         entry.update(note);
+    }
+
+    /// `JOB-10`: syncs what the container has written, if it is a task.
+    async fn sync_task(&self, entry: &Entry) -> Result<(), Problem> {
+        let Record { task: Some(task), created_at_ms, .. } = entry.get() else { return Ok(()) };
+        let (log, turns) = (entry.log(), self.context.dir.clone());
+        let synced = blocking(move || task.sync(&log, created_at_ms, &turns)).await;
+        synced.map_err(|error| Problem::new(SYNC_FAILED, error.to_string()))?
     }
 
     /// Removes a container that is not needed any more, and returns whether it did. If not, a later sweep does it.

@@ -128,7 +128,7 @@ impl Inner {
         };
         if repair {
             Cgroup::end(&state.cgroups);
-            dir.write_exit(config, &ended)?;
+            dir.finish(config, ended.clone())?;
         }
         Ok(Process::Ended(ended.end()))
     }

@@ -40,6 +40,9 @@ pub(crate) struct Owner {
     /// The output belongs to a client, as that of `palisade run` does.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_attached: bool,
+    /// It belongs to a job.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_task: bool,
 }
 
 impl Owner {
@@ -51,7 +54,15 @@ impl Owner {
             let label = |key| main.labels.get(key).cloned().unwrap_or_default();
             let (name, workload) = (spec.name.clone(), spec.workload.clone());
             let is_attached = settings::of(spec).attach.is_some();
-            Self { name, workload, app: label(APP_LABEL), tenant: label(TENANT_LABEL), is_attached }
+            let is_task = settings::is_task(spec);
+            Self {
+                name,
+                workload,
+                app: label(APP_LABEL),
+                tenant: label(TENANT_LABEL),
+                is_attached,
+                is_task,
+            }
         };
         instances.iter().map(|spec| (spec.id.clone(), owner(spec))).collect()
     }

@@ -2,7 +2,8 @@
 //!
 //! # Invariants
 //! - `KEEP-1` Space is always taken from the tenant that uses the most, and there from the workload that uses the most.
-//!   So a tenant within its equal share of the budget loses nothing to another's output.
+//!   So a tenant within its equal share of the budget loses nothing to another's output. Tasks lose the middles
+//!   of their logs before any start, so a copy that prints a lot does not cost its neighbours theirs.
 
 use std::{
     cmp::Reverse,
@@ -67,7 +68,7 @@ pub(super) struct Sweeper {
     short_sweeps: u32,
 }
 
-/// The parts of one workload's logs, oldest last, and their size.
+/// The parts of one workload's logs, with the next to go last, and their size.
 #[derive(Default)]
 struct Share {
     bytes: u64,
@@ -147,7 +148,7 @@ impl Sweeper {
         Ok(())
     }
 
-    /// Deletes the oldest part of a log.
+    /// Deletes a part of a log. Its directory is the last.
     fn delete(&mut self, id: &str, part: Part) -> io::Result<()> {
         let Some(number) = part.segment else {
             self.measured.remove(id);
@@ -155,7 +156,9 @@ impl Sweeper {
             return self.archive.delete(id);
         };
         segments::remove(&segments::path(&self.archive.root.join(id), number))?;
-        self.measured.get_mut(id).and_then(VecDeque::pop_front);
+        if let Some(parts) = self.measured.get_mut(id) {
+            parts.retain(|other| other.segment != part.segment);
+        }
         Ok(())
     }
 
@@ -180,7 +183,10 @@ impl Sweeper {
             share.parts.extend(parts.iter().rev().map(|part| (id.clone(), *part)));
         }
         for share in tenants.values_mut().flat_map(BTreeMap::values_mut) {
-            share.parts.sort_by_key(|(_, part)| Reverse(part.at_ms));
+            share.parts.sort_by_key(|(id, part)| {
+                let is_task = owners.get(id).is_some_and(|owner| owner.is_task);
+                (is_task && part.segment.is_some_and(|number| number > 0), Reverse(part.at_ms))
+            });
         }
         while excess > 0 {
             let used = |shares: &&mut BTreeMap<&str, Share>| -> u64 {

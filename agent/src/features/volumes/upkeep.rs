@@ -50,17 +50,18 @@ async fn empty_trash(rt: Rt, disks: Arc<Disks>) {
             (steady, steady_ms) = ((rt.now(), wall_ms), 0);
         }
         let emptied = blocking(move || {
+            let mut is_short = false;
+            let outcome = disks.empty_trash((wall_ms, steady_ms), |level| {
+                let is_short_now = disks.is_space_short(level)?;
+                is_short |= is_short_now;
+                // Workspaces go before snapshots. Other volumes wait until all else has had its turn.
+                Ok(is_short_now && (level == Level::Low || short_checks >= SHORT_CHECKS))
+            });
+
             let is_low = || Ok(disks.space_for_snapshots()?.is_below(Level::Low));
             if let Err(error) = disks.expire_snapshots((wall_ms, steady_ms), is_low) {
                 tracing::warn!(%error, "cannot delete a snapshot");
             }
-
-            let mut is_short = false;
-            let outcome = disks.empty_trash((wall_ms, steady_ms), |is_recent| {
-                let is_short_now = disks.is_space_short(is_recent)?;
-                is_short |= is_short_now;
-                Ok(is_short_now && short_checks >= SHORT_CHECKS)
-            });
             (is_short, outcome)
         });
         let (is_short, outcome) = emptied.await.unwrap_or_else(|error| (false, Err(error)));

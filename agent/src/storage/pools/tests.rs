@@ -120,11 +120,11 @@ fn the_trash_makes_way_for_a_full_pool_although_the_disk_has_its_reserve() {
     let deleted = node.disks.root.join("deleted-1-vol_b/data");
     fs::create_dir_all(&deleted).unwrap();
     allocate(&deleted.join("junk"), 600 * MIB).unwrap();
-    assert!(!node.disks.is_space_short(true).unwrap());
+    assert!(!node.disks.is_space_short(Level::Full).unwrap());
 
     node.fill();
     assert!(!node.space().is_below(Level::Trash));
-    node.disks.empty_trash((2, 0), |is_recent| node.disks.is_space_short(is_recent)).unwrap();
+    node.disks.empty_trash((2, 0), |level| node.disks.is_space_short(level)).unwrap();
     assert!(!deleted.exists());
     assert!(node.fill() > 1500 * MIB);
 }

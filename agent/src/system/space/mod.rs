@@ -19,8 +19,8 @@ const BYTES_PER_PERCENT_MAX: u64 = 1 << 30;
 pub(crate) enum Level {
     /// A warning ends here, and so does a pool's reserve for future writes.
     Recovered = 12,
-    /// The node warns, and deletes unused uploads and images. Pools return their spare space at once, and if that is
-    /// not enough, snapshots go, first those in the trash.
+    /// The node warns, and deletes the scratch files of tasks, the workspaces in the trash, and unused uploads and images.
+    /// Pools return their spare space at once, and if that is not enough, snapshots go, first those in the trash.
     Low = 10,
     /// It deletes old logs. No pool grows into the rest, which is for its neighbours.
     Logs = 5,

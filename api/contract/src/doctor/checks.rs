@@ -70,6 +70,7 @@ pub const CHECKS: &[Check] = &[
     check("ingress.refused", "Workloads have routes that they may not use."),
     check("ingress.restored", "Routes keep protections that the restored specs lack."),
     check("ingress.routes", "A route has a problem.").consequence(),
+    check("jobs.failing-nodes", "A node fails the copies of a sweep that other nodes run."),
     check("jobs.tasks-pending", "A task fits no node, or workloads leave it no quota."),
     check("join-tokens.expiring", "Join tokens with remaining uses expire soon."),
     check("join-tokens.replayed", "A join token was presented again after its use."),

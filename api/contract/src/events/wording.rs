@@ -26,6 +26,7 @@ pub fn predicate(kind: &str, data: &Value) -> Option<&'static str> {
         "node.lost" => "was declared lost after the grace period",
         "node.disk.low" => "ran short of free space",
         "node.disk.recovered" => "had enough disk space again",
+        "node.tasks.failing" => "failed tasks that other nodes ran",
         "node.cordoned" => "was cordoned",
         "node.uncordoned" => "was uncordoned",
         "node.removed" if data["forced"] == true => "was removed by force",

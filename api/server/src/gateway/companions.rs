@@ -3,7 +3,9 @@
 use palisade_contract::instance_options::{COMPANION_SECRET, Companion, Task};
 use palisade_node_config::{
     container::DiskLimits,
-    instance::{ContainerSettings, NETWORK, Role, Settings, companion_id},
+    instance::{
+        BINDING_LIMITS_LABEL, ContainerSettings, NETWORK, Role, Settings, TASK_LABEL, companion_id,
+    },
     wire::settings_label,
 };
 use palisade_proto::agent as wire;
@@ -57,7 +59,8 @@ fn sidecar_limits(task: &Companion, instance: wire::Resources) -> wire::Resource
 
 /// What all tasks of an instance have in common.
 fn common(main: &wire::InstanceSpec, name: &str, mode: wire::RestartMode) -> wire::InstanceSpec {
-    let binding = main.labels.get_key_value(palisade_node_config::instance::BINDING_LIMITS_LABEL);
+    let mut labels = main.labels.clone();
+    labels.retain(|key, _| [BINDING_LIMITS_LABEL, TASK_LABEL].contains(&key.as_str()));
     wire::InstanceSpec {
         id: companion_id(&main.id, name),
         name: main.name.clone(),
@@ -75,7 +78,7 @@ fn common(main: &wire::InstanceSpec, name: &str, mode: wire::RestartMode) -> wir
         stop_after_ms: main.stop_after_ms,
         cpus: main.cpus.clone(),
         memory_nodes: main.memory_nodes.clone(),
-        labels: binding.map(|(key, value)| (key.clone(), value.clone())).into_iter().collect(),
+        labels,
         ..wire::InstanceSpec::default()
     }
 }

@@ -179,7 +179,7 @@ impl Rig {
         if is_runner {
             let tasks = runner::run(self.fleet.clone(), self.machine.clone(), id.clone(), run);
             self.fleet.nodes.spawn(0, tasks.boxed());
-        } else if let Some((after, signal)) = own_end(&start.spec) {
+        } else if let Some((after, signal)) = own_end(&start.spec, &self.machine.name) {
             let (fleet, machine, id) = (self.fleet.clone(), self.machine.clone(), id.clone());
             let credentials = relations::secrets_of(&start);
             let ends = async move {

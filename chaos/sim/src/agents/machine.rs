@@ -48,8 +48,6 @@ pub(crate) struct Proc {
     pub(crate) epoch: u64,
     /// When this run's process started.
     pub(crate) since: Duration,
-    /// The ends of its tasks, if it is a runner. They outlast a run.
-    pub(crate) journal: Vec<palisade_runner::End>,
     signal: SignalName,
     grace: Duration,
     restarts: u32,
@@ -67,7 +65,6 @@ impl Proc {
             is_leaving: false,
             epoch: 0,
             since: now(),
-            journal: Vec::new(),
             signal: SignalName::parse(&spec.stop_signal).unwrap_or_default(),
             grace: Duration::from_millis(spec.stop_grace_ms),
             restarts,
@@ -142,6 +139,10 @@ pub(crate) struct State {
     /// The agent's journal of commands, as it is on the disk.
     pub(crate) journal: Journal,
     pub(crate) procs: BTreeMap<String, Proc>,
+    /// What each runner has written, by its id. It outlasts the runner, as a kept log does.
+    pub(crate) runners: BTreeMap<String, super::runner::Disk>,
+    /// The tasks of runners that a power cut has undone, until the checks have heard of them.
+    pub(crate) lost_tasks: Vec<Arc<InstanceSpec>>,
     /// By id.
     pub(crate) volumes: BTreeMap<String, super::disks::Directory>,
     /// By the snapshot's id.
@@ -220,6 +221,8 @@ impl Machine {
             spec: None,
             journal: Journal::default(),
             procs: BTreeMap::new(),
+            runners: BTreeMap::new(),
+            lost_tasks: Vec::new(),
             deadlines: BTreeMap::new(),
             errands: BTreeMap::new(),
             signals: BTreeMap::new(),
@@ -365,6 +368,7 @@ impl Machine {
     pub(crate) fn power_off(&self) {
         let mut state = self.state();
         state.boot = 0;
+        state.lose_unsynced_tasks();
         for proc in state.procs.values_mut().filter(|proc| proc.runs()) {
             proc.end(Cause::Rebooted, 0);
         }
@@ -379,8 +383,7 @@ impl Machine {
         let mut stored = state.spec.iter().flat_map(|spec| &spec.instances);
         let is_wanted = stored.any(|spec| spec.id == id && spec.wanted() != Wanted::Offline);
         let epoch = if is_wanted { state.epoch() } else { 0 };
-        let journal = state.procs.remove(id).map(|before| before.journal).unwrap_or_default();
-        state.procs.insert(id.to_owned(), Proc { epoch, journal, ..proc });
+        state.procs.insert(id.to_owned(), Proc { epoch, ..proc });
         drop(state);
         self.changed.notify_waiters();
     }
@@ -406,6 +409,7 @@ impl Machine {
         let mut state = self.state();
         if let Some(proc) = state.procs.get_mut(id).filter(|proc| proc.run == run && proc.runs()) {
             proc.end(Cause::Exited, signal);
+            state.runners.get_mut(id).into_iter().for_each(super::runner::Disk::sync);
         }
         drop(state);
         self.changed.notify_waiters();

@@ -19,15 +19,19 @@ pub(super) const VARIED: &str = "/bin/varied";
 /// A task whose first attempt fails.
 pub(super) const RETRIED: &str = "/bin/retried";
 
+/// The variable with the name of a machine on which the program crashes at once.
+pub(super) const BAD_MACHINE: &str = "SIM_BAD_MACHINE";
+
 /// An environment variable of a process; empty if it has none of that name.
 pub(super) fn variable<'a>(spec: &'a InstanceSpec, name: &str) -> &'a str {
     spec.env.get(name).map_or("", String::as_str)
 }
 
 /// After how long a process ends by itself, and with which signal. Signal 0 is a success.
-pub(super) fn own_end(spec: &InstanceSpec) -> Option<(Duration, i32)> {
+pub(super) fn own_end(spec: &InstanceSpec, machine: &str) -> Option<(Duration, i32)> {
     let (millis, signal) = match spec.command.first().map_or("", String::as_str) {
         _ if spec.driver == palisade_node_config::wire::PULL_ONLY => (200, 0),
+        _ if variable(spec, BAD_MACHINE) == machine => (1, 11),
         CRASH => (2_000, 11),
         QUICK => (50, 0),
         WORK => (3_000, 0),

@@ -2,7 +2,7 @@
 
 pub(super) mod follow;
 pub(super) mod logs;
-mod show;
+pub(super) mod show;
 mod submit;
 pub(super) mod sweeps;
 

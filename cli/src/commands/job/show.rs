@@ -66,7 +66,7 @@ pub(super) async fn print(
     output::data(format!("{}\n", head(&job)).as_bytes())?;
     print_steps(&client, &request, page, format == Format::Wide).await?;
     for sweep in job.sweeps.iter().filter(|sweep| only.is_none_or(|name| sweep.step == name)) {
-        if omits_copies || sweep.copies.failed > 0 {
+        if omits_copies || sweep.copies.failed > 0 || !sweep.failing_nodes.is_empty() {
             output::data(format!("\n{}\n", sweeps::summary(sweep).join("\n")).as_bytes())?;
         }
     }
@@ -100,6 +100,14 @@ async fn print_steps(
     Ok(())
 }
 
+/// The nodes on which earlier attempts of a step have failed, with their counts.
+pub(in crate::commands) fn failed_on(step: &StepRecord) -> Option<String> {
+    let counts = step.output.get("failedOn")?.as_object()?;
+    let nodes =
+        Vec::from_iter(counts.iter().map(|(node, count)| format!("{count} on {}", shown(node))));
+    Some(format!("earlier attempts that failed: {}", nodes.join(", ")))
+}
+
 fn table(steps: &[StepRecord], wide: bool) -> Table {
     let mut header = vec!["STEP", "STATE", "NODE", "ATTEMPTS", "DURATION"];
     header.extend(if wide { &["INSTANCE", "MESSAGE"][..] } else { &["MESSAGE"] });
@@ -110,6 +118,9 @@ fn table(steps: &[StepRecord], wide: bool) -> Table {
             step.output.get("interruption").filter(|text| text.is_string() && *text != "")
         {
             message = format!("{message} ({})", cell(interruption, ""));
+        }
+        if let Some(nodes) = failed_on(step) {
+            message = format!("{message} ({nodes})").trim_start().to_owned();
         }
         let mut row = vec![
             shown(&step.name),

@@ -45,7 +45,7 @@ pub(in crate::commands) async fn page(
     Ok(client.request(request).await?.value)
 }
 
-/// A sweep's counts, its failed indexes and their commonest reasons, in a few lines.
+/// A sweep's counts, its failed indexes, their commonest reasons and the nodes to blame, in a few lines.
 pub(super) fn summary(sweep: &SweepRecord) -> Vec<String> {
     let all = &sweep.copies;
     let (leading, count) = if all.failed > 0 { ("failed", all.failed) } else { ("done", all.done) };
@@ -73,6 +73,7 @@ pub(super) fn summary(sweep: &SweepRecord) -> Vec<String> {
         }
         lines.push(format!("  {}: {why}", human::count(copies, "copy", "copies")));
     }
+    lines.extend(sweep.failing_nodes.iter().map(|node| format!("  {}", shown(&node.to_string()))));
     lines
 }
 
@@ -106,12 +107,14 @@ mod tests {
             "copies": {"total": 1000, "done": 800, "running": 2, "queued": 98, "failed": 100},
             "failedIndexes": [1, 5, 6, 7, 9],
             "reasons": [{"reason": "exited with code 1", "count": 99}, {"reason": "timed\nout", "count": 1}],
+            "failingNodes": [{"node": "n3", "failed": 99, "succeeded": 0}],
         });
         let lines = summary(&crate::samples::sample(sweep));
         assert_eq!(lines[0], "t: 100 of 1000 copies failed, 800 done, 2 running, 98 queued");
         assert_eq!(lines[1], "  failed indexes: 1, 5-7, 9 and 95 more");
         assert_eq!(lines[2], "  99 copies: exited with code 1");
         assert!(lines[3].starts_with("  1 copy: timed") && !lines[3].contains('\n'));
+        assert_eq!(lines[4], "  99 attempts failed on node n3, and 0 succeeded");
 
         let sweep = json!({"step": "t", "copies": {"total": 2, "done": 2}});
         assert_eq!(summary(&crate::samples::sample(sweep)), ["t: 2 of 2 copies done"]);

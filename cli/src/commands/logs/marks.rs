@@ -8,7 +8,11 @@ const BYTES_MAX: usize = 100;
 
 /// Holds the end of a chunk while that may be the start of a note.
 #[derive(Default)]
-pub(in crate::commands) struct Marks(Vec<u8>);
+pub(in crate::commands) struct Marks {
+    held: Vec<u8>,
+    /// It has printed a note.
+    pub has_gap: bool,
+}
 
 impl Marks {
     /// Gives the output in `bytes` to `print`, and prints the notes between it under `name`.
@@ -28,9 +32,10 @@ impl Marks {
             if let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
                 print(&all[from..at])?;
                 say(name, &String::from_utf8_lossy(&rest[..end]));
+                self.has_gap = true;
                 from = at + end + 1;
             } else if rest.len() < BYTES_MAX {
-                (self.0, to) = (rest.to_vec(), at);
+                (self.held, to) = (rest.to_vec(), at);
                 break;
             }
         }
@@ -39,7 +44,7 @@ impl Marks {
 
     /// The output that is still held.
     pub fn finish(&mut self) -> Vec<u8> {
-        std::mem::take(&mut self.0)
+        std::mem::take(&mut self.held)
     }
 }
 

@@ -36,8 +36,21 @@ pub(in crate::commands) enum Input {
     Terminal,
 }
 
+/// What becomes of a task's standard output.
+#[derive(Default)]
+pub(in crate::commands) struct Stdout {
+    /// It is dropped.
+    pub is_withheld: bool,
+    /// Some has arrived.
+    pub is_used: bool,
+}
+
 /// Returns true once every byte of the output has been written (`RUN-1`), and false if its reader has gone away.
-pub(in crate::commands) async fn copy(mut tunnel: Tunnel, input: Input) -> Outcome<bool> {
+pub(in crate::commands) async fn copy(
+    mut tunnel: Tunnel,
+    input: Input,
+    stdout: &mut Stdout,
+) -> Outcome<bool> {
     let _raw = if input == Input::Terminal { RawMode::enter()? } else { None };
     let ((queue, queued), (done, written)) = (mpsc::channel(QUEUED_MAX), oneshot::channel());
     // A thread that the end of the program does not wait for, so that Ctrl-C works while the reader is stalled.
@@ -45,7 +58,7 @@ pub(in crate::commands) async fn copy(mut tunnel: Tunnel, input: Input) -> Outco
         .map_err(|error| Failure::caused("cannot write the output", &error))?;
     let network = async move {
         let Tunnel { sender, receiver } = &mut tunnel;
-        let (down, up) = (pin!(receive(receiver, queue)), pin!(send(sender, input)));
+        let (down, up) = (pin!(receive(receiver, queue, stdout)), pin!(send(sender, input)));
         select(down, up).await.factor_first().0
     };
     let stopped = || Failure::new(Exit::Error, "cannot write the output");
@@ -60,11 +73,17 @@ pub(in crate::commands) async fn copy(mut tunnel: Tunnel, input: Input) -> Outco
     }
 }
 
-async fn receive(receiver: &mut Receiver, queue: mpsc::Sender<Data>) -> Outcome {
+async fn receive(
+    receiver: &mut Receiver,
+    queue: mpsc::Sender<Data>,
+    stdout: &mut Stdout,
+) -> Outcome {
     loop {
         match receiver.next().await? {
             Some(Message::Data(data)) => {
-                if queue.send(data).await.is_err() {
+                let is_stdout = !data.is(Channel::Error) && !data.payload().is_empty();
+                stdout.is_used |= is_stdout;
+                if !(is_stdout && stdout.is_withheld) && queue.send(data).await.is_err() {
                     // The writer reports why it has ended.
                     return pending().await;
                 }

@@ -6,7 +6,7 @@ use palisade_batch::api::GET_SCHEDULE;
 use palisade_client::{BASE, Call, Client, Request, segment, typed};
 use palisade_contract::Open;
 use palisade_history::api::{Entry, Level};
-use palisade_jobs::api::{GET_JOB, JobState, LIST_STEPS, ListSteps, OneJob, Selection};
+use palisade_jobs::api::{GET_JOB, JobRecord, JobState, LIST_STEPS, ListSteps, OneJob, Selection};
 use palisade_node_config::volume_names::is_aside;
 use palisade_workloads::api::VolumePhase;
 use serde_json::Value;
@@ -136,7 +136,21 @@ fn stranded_volumes(app: &AppRecord) -> Option<String> {
     })
 }
 
-pub(super) fn of_job(job: &Value) -> Outcome<Timeline> {
+/// A sentence for each node on which tasks of a job have failed.
+async fn failing_nodes(client: &Client, job: &JobRecord) -> Outcome<Vec<String>> {
+    let steps = Request::new(LIST_STEPS, &job::sweeps::steps(job, Selection::None))?;
+    let steps = client.records(steps).await?;
+    let of_steps = steps.iter().filter_map(|step| Some((&step.name, job::show::failed_on(step)?)));
+    let of_sweeps = job.sweeps.iter().flat_map(|sweep| {
+        sweep.failing_nodes.iter().map(|node| (&sweep.step, shown(&node.to_string())))
+    });
+    Ok(of_steps
+        .chain(of_sweeps)
+        .map(|(step, text)| format!(" In step {}, {text}.", shown(step)))
+        .collect())
+}
+
+pub(super) async fn of_job(client: &Client, job: &Value) -> Outcome<Timeline> {
     let job = job::read(job)?;
     let run = Run {
         subject: format!("The job for {}", shown(&job.subject)),
@@ -145,7 +159,9 @@ pub(super) fn of_job(job: &Value) -> Outcome<Timeline> {
         message: if job.error.is_empty() { &job.message } else { &job.error },
         at: job.finished_at.as_ref().unwrap_or(&job.created_at),
     };
-    let summary = with_message(&format!("Job {} is {}", job.id, job.shown_state()), &job.message);
+    let mut summary =
+        with_message(&format!("Job {} is {}", job.id, job.shown_state()), &job.message);
+    summary.extend(failing_nodes(client, &job).await?);
     Ok(timeline("job", &job.id, &job.tenant, summary, vec![run.event()]))
 }
 

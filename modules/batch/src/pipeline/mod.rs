@@ -216,6 +216,9 @@ impl Pipeline {
         let mut request = JobRequest::new(template, &self.name, steps)?;
         request.tenant.clone_from(&self.tenant);
         request.data = json!({ "name": self.name, "steps": self.steps });
+        if self.steps.iter().any(|step| step.count.is_some() || step.for_each.is_some()) {
+            request.data[crate::sweep::PER_CPU] = true.into();
+        }
         if let Some(priority) = self.priority {
             request.data["priority"] = priority.into();
         }

@@ -168,11 +168,18 @@ pub(crate) fn store(cx: &MethodContext, tx: &mut Tx, pipeline: Pipeline) -> Resu
         }
         // A time that is due already keeps its run.
         Some(Versioned { value, .. }) if value.pipeline.schedule == pipeline.schedule => {
-            ScheduleRow { pipeline, created_by, ..value }
+            ScheduleRow { pipeline, created_by, runners_per_cpu: true, ..value }
         }
         Some(Versioned { value, .. }) => {
             let next_ms = next_ms.filter(|_| value.paused.is_none());
-            ScheduleRow { pipeline, created_by, next_ms, correction_ms, ..value }
+            ScheduleRow {
+                pipeline,
+                created_by,
+                next_ms,
+                correction_ms,
+                runners_per_cpu: true,
+                ..value
+            }
         }
         None => {
             let (first, end) = (format!("{}/", pipeline.tenant), format!("{}0", pipeline.tenant));
@@ -190,6 +197,7 @@ pub(crate) fn store(cx: &MethodContext, tx: &mut Tx, pipeline: Pipeline) -> Resu
                 last_due_ms: None,
                 correction_ms,
                 paused: None,
+                runners_per_cpu: true,
             }
         }
     };
@@ -220,7 +228,8 @@ fn run(cx: &MethodContext, tx: &mut Tx, input: RunSchedule) -> Result<JobRecord>
     let schedule = Resource::of_tenant("schedule", &name, &tenant);
     access.authorize(tx.view(), &cx.principal, READ, &schedule)?;
 
-    let stored = find(tx.view(), &OneSchedule { name, tenant })?.value.pipeline;
+    let row = find(tx.view(), &OneSchedule { name, tenant })?.value;
+    let stored = row.pipeline.clone();
 
     let setting = |text| Setting { text, origin: format!("schedule {}", stored.name) };
     let values: Settings =
@@ -228,7 +237,9 @@ fn run(cx: &MethodContext, tx: &mut Tx, input: RunSchedule) -> Result<JobRecord>
     let once = |pipeline| Pipeline { reason, schedule: None, template: None, ..pipeline };
     if values.is_empty() {
         let pipeline = once(stored);
-        return runs::submit_manual(cx, tx, &pipeline, |lease| pipeline.job(Layout::Sweeps, lease));
+        return runs::submit_manual(cx, tx, &pipeline, |lease| {
+            Ok(row.keep_rules(pipeline.job(Layout::Sweeps, lease)?))
+        });
     }
     // Other values give another pipeline, which gets no more than if the caller had sent it.
     submit::run(cx, tx, once(stored.with_values(&values)?))

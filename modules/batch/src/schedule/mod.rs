@@ -13,6 +13,7 @@ use palisade_contract::{
     cause::{Cause, Source},
     time::rfc3339,
 };
+use palisade_jobs::JobRequest;
 use palisade_state::{Table, Tx, View, wall_clock};
 use palisade_workloads::spec::Cron;
 use schemars::JsonSchema;
@@ -123,6 +124,19 @@ pub(crate) struct ScheduleRow {
     /// While it is paused, `next_ms` is absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     paused: Option<Pause>,
+    /// Its sweeps without requests get one runner for each CPU. One that release 0.8.0 stored lacks this until it changes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    runners_per_cpu: bool,
+}
+
+impl ScheduleRow {
+    /// Takes the rules of later releases out of the job of a run.
+    fn keep_rules(&self, mut request: JobRequest) -> JobRequest {
+        if let Some(data) = request.data.as_object_mut().filter(|_| !self.runners_per_cpu) {
+            data.remove(crate::sweep::PER_CPU);
+        }
+        request
+    }
 }
 
 /// Who paused a schedule, and when.
@@ -270,7 +284,7 @@ fn fire(cx: &Context, tx: &mut Tx, key: &String) -> Result<()> {
 
 /// Returns why no job was submitted, if none was.
 fn submit(cx: &Context, tx: &mut Tx, row: &mut ScheduleRow, due_ms: u64) -> Result<Option<String>> {
-    let mut request = row.pipeline.job(Layout::Sweeps, row.lease().as_deref())?;
+    let mut request = row.keep_rules(row.pipeline.job(Layout::Sweeps, row.lease().as_deref())?);
     request.data["dueAt"] = rfc3339(due_ms).into();
     request.subject = format!("{} at {}", row.pipeline.name, rfc3339(due_ms).replace(".000", ""));
     request.created_by.clone_from(&row.created_by);

@@ -1,5 +1,6 @@
 //! Jobs from end to end on the state machine in memory: the real modules, and agents that record what they do.
 
+mod bad_nodes;
 mod drains;
 mod failover;
 mod guarantees;

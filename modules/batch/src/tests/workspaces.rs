@@ -85,7 +85,7 @@ fn each_run_has_one_workspace_which_ties_its_tasks_to_one_node() {
 }
 
 #[test]
-fn a_run_that_succeeds_loses_its_workspace_without_the_trash() {
+fn the_workspace_of_a_run_that_succeeds_goes_to_the_trash() {
     let world = cluster(&["a"]);
     let job = run(&world, &[step("extract", "true", &[]), step("load", "true", &["extract"])]);
     assert_eq!(world.result(&job), "done");
@@ -93,8 +93,7 @@ fn a_run_that_succeeds_loses_its_workspace_without_the_trash() {
 
     let view = world.bench.view();
     let volume = palisade_workloads::volume_users::find(&view, &workspace(&job), None).unwrap();
-    assert!(volume.value.deletion.unwrap().purges);
-    assert_eq!(view.count("batch_workspaces"), 0);
+    assert!(!volume.value.deletion.unwrap().purges);
 }
 
 #[test]

@@ -78,7 +78,9 @@ pub(crate) struct World {
     pub killed: Cell<usize>,
     /// How many tasks a runner ends in each half second; without a limit, they need no time.
     pub pace: Cell<Option<usize>>,
-    /// How many of those each runner has ended since time last passed.
+    /// A node, and the program that it runs in place of any other.
+    pub broken: Cell<Option<(&'static str, &'static str)>>,
+    /// How many tasks each runner has ended since time last passed.
     ended: RefCell<BTreeMap<InstanceId, usize>>,
 }
 
@@ -127,6 +129,7 @@ impl World {
             kills: Cell::new(Kills::Never),
             killed: Cell::new(0),
             pace: Cell::default(),
+            broken: Cell::default(),
             ended: RefCell::default(),
         }
     }
@@ -311,7 +314,13 @@ impl World {
     fn report(&self, node: &str) -> bool {
         let (view, cx) = (self.bench.view(), &self.bench.context);
         let id = cx.ports.nodes.get().unwrap().find(&view, node).unwrap().unwrap().id;
-        let told = node_spec::read(&view, id.as_str()).unwrap().unwrap_or_default();
+        let mut told = node_spec::read(&view, id.as_str()).unwrap().unwrap_or_default();
+        if let Some((_, program)) = self.broken.get().filter(|(broken, _)| *broken == node) {
+            told.spec
+                .instances
+                .values_mut()
+                .for_each(|spec| spec.command = vec![program.to_owned()]);
+        }
         let mut agents = self.agents.borrow_mut();
         let runs = agents.get_mut(node).unwrap();
         for (id, run) in runs.iter_mut() {
@@ -353,18 +362,21 @@ impl World {
         let mut ended = self.ended.borrow_mut();
         let ended = ended.entry(spec.id.clone()).or_default();
         for task in grant.tasks.0.iter().skip(run.tasks.ends.len()) {
-            let has_time = self.pace.get().is_none_or(|pace| *ended < pace);
+            // A broken node fails at once.
+            let pace = self
+                .pace
+                .get()
+                .filter(|_| self.broken.get().is_none_or(|(_, program)| spec.command != [program]));
+            let has_time = pace.is_none_or(|pace| *ended < pace);
             let Some((code, output)) = result(spec, task).filter(|_| has_time) else { break };
             *ended += 1;
             self.effects.borrow_mut().push(format!("run {}.{}", spec.name, task.index));
-            let ms = (1, 1 + self.pace.get().map_or(1, |pace| 500 / pace as u64));
-            run.tasks.ends.push(End {
-                serial: task.serial,
-                outcome: Outcome::Exited(code),
-                ms,
-                log_end: 0,
-                output,
-            });
+            let ms = (1, 1 + pace.map_or(1, |pace| 500 / pace as u64));
+            let outcome = match spec.command == ["missing"] {
+                true => Outcome::NotStarted("COMMAND_NOT_FOUND".into(), "no such program".into()),
+                false => Outcome::Exited(code),
+            };
+            run.tasks.ends.push(End { serial: task.serial, outcome, ms, log_end: 0, output });
         }
     }
 

@@ -71,6 +71,7 @@ fn of_instance_or_node(event: &Decoded) -> (Level, String) {
         | "instance.preempted"
         | "node.unhealthy"
         | "node.disk.low"
+        | "node.tasks.failing"
         | "node.cordoned"
         | "node.cloned"
         | "node.quarantined" => Warning,

@@ -258,7 +258,8 @@ impl<'a> Scope<'a> {
             let one = &self.members[*at];
             (one.created_at_ms..=one.removed_at_ms.unwrap_or(u64::MAX)).contains(&event.at_ms)
         };
-        !["node.joined", "node.labels.changed", "node.capacity.changed"].contains(&&*event.kind)
+        !["node.joined", "node.labels.changed", "node.capacity.changed", "node.tasks.failing"]
+            .contains(&&*event.kind)
             && self.by_node.get(&event.id).is_some_and(|on_it| on_it.iter().any(is_there))
     }
 

@@ -1,7 +1,7 @@
 //! Fails the attempts that wait for a container engine that stays down, so that a retry can run elsewhere.
 //!
 //! A container that still runs keeps its progress. Once it has exited, its agent either reports that as a failure, or
-//! waits for the engine to start it again, which ends here.
+//! waits for the engine to start it again, which ends here. Both wait as long as they would for a silent node (`JOB-9`).
 
 use palisade_contract::{Context, Result, node::Node};
 use palisade_node_config::{
@@ -25,14 +25,15 @@ fn waits_for_engine(row: &Process) -> bool {
 pub(super) fn check(cx: &Context, tx: &mut Tx, node: &Node) -> Result<()> {
     let view = tx.view().clone();
     let down_since = cx.ports.nodes.get()?.engine_down_since(&view, &node.id)?;
-    let is_overdue =
-        down_since.is_some_and(|since_ms| since_ms + ENGINE_GRACE_MS <= view.clock().now_ms);
-    if !is_overdue {
+    let now_ms = view.clock().now_ms;
+    let Some(since_ms) = down_since.filter(|since_ms| since_ms + ENGINE_GRACE_MS <= now_ms) else {
         return Ok(());
-    }
+    };
 
     let active = PROCESSES.by_index(&view, ACTIVE, node.id.as_str())?;
-    let waiting = active.into_iter().map(|(_, row)| row.value).filter(waits_for_engine);
+    let is_overdue = |row: &Process| !row.has_log || since_ms + row.patience_ms(since_ms) <= now_ms;
+    let waiting =
+        active.into_iter().map(|(_, row)| row.value).filter(waits_for_engine).filter(is_overdue);
     let why = format!("the container engine of node {} is down", node.name);
     for mut row in waiting.take(BATCH_MAX) {
         ENGINE_UNAVAILABLE.clone_into(&mut row.failure_code);

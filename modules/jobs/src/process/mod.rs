@@ -2,15 +2,18 @@
 //! [instance](palisade_instances) that is never restarted. After its end it stays in its node's spec, switched off, which
 //! keeps its log.
 
+pub(crate) mod avoid;
 mod engine;
 mod nodes;
 pub(crate) mod quota;
 pub(crate) mod runner;
 mod running;
+mod silence;
 pub(crate) mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub(crate) use avoid::Avoided;
 pub(crate) use nodes::{NodeWatch, PLACE_KIND, contribution, place, secret_users, take_in};
 use palisade_capacity::service::{Rules, Tasks};
 use palisade_contract::{
@@ -27,6 +30,7 @@ use palisade_state::{Index, Table, Tx, View};
 pub use running::{RunningTask, find_running, running};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+pub use silence::Patience;
 pub use waiting::stuck_jobs;
 
 use crate::{
@@ -76,6 +80,9 @@ pub struct Needs {
     /// It gives way to more important work and to a drain.
     #[serde(skip_serializing_if = "is_default")]
     pub interruptible: bool,
+    /// For how long it waits for a silent node.
+    #[serde(skip_serializing_if = "is_default")]
+    pub patience: Patience,
 }
 
 impl Needs {
@@ -133,6 +140,12 @@ pub struct Process {
     /// It was stopped to give way. That is no failure, and its step should start another.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_interrupted: bool,
+    /// It has failed because its node could not start it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_not_started: bool,
+    /// Once it has ended, for how long it had its node.
+    #[serde(default, skip_serializing_if = "is_default")]
+    ran_ms: u64,
     pub(crate) node: Option<NodeId>,
     pub(crate) has_log: bool,
     /// It has left its node's spec.
@@ -323,6 +336,8 @@ impl Process {
             self.spec.command.truncate(1);
         }
         if has_ended {
+            let now_ms = tx.view().clock().now_ms;
+            self.ran_ms = now_ms.saturating_sub(self.assigned_ms.unwrap_or(now_ms));
             self.needs = Needs::default();
             self.claim = None;
             self.spec.labels.remove(palisade_runner::OUTPUT_LABEL);
@@ -439,6 +454,8 @@ impl Step<'_> {
             requested_ms: (!needs.volumes.is_empty()).then_some(self.now_ms),
             image_digest: String::new(),
             is_interrupted: false,
+            has_not_started: false,
+            ran_ms: 0,
             node: None,
             has_log: false,
             forgotten: false,
@@ -462,7 +479,10 @@ impl Step<'_> {
                     one.assign(Place::on(node.id.clone(), node.name.clone()))
                 })?;
             }
-            Site::Placed(demand, amounts) => row.enqueue(self.cx, tx, demand, amounts)?,
+            Site::Placed(mut demand, amounts) => {
+                self.avoided.apply(&mut demand)?;
+                row.enqueue(self.cx, tx, demand, amounts)?;
+            }
         }
         match row.runner {
             Some(_) => self.runners_started += 1,

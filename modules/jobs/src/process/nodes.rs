@@ -6,16 +6,20 @@ use futures::future::BoxFuture;
 use palisade_contract::{
     Context, Error, NodeId, ReconcileContext, Reconciler, Result, Run, SecretRef, ShardBy,
     instance_options::Task,
-    node::{InstancePhase, NodeStatus, RestartMode, Wanted},
+    node::{Exit, InstancePhase, NodeStatus, RestartMode, Wanted},
     node_spec::{self, NodeSpecPart},
     ports::Allocation,
     secrets::SecretUsers,
 };
 use palisade_instances::{Absence, NodeSpecs, Report, Seen, gate, volumes};
-use palisade_node_config::instance::TASK_LABEL;
+use palisade_node_config::{container::ENGINE_UNAVAILABLE, instance::TASK_LABEL};
+use palisade_runner::{LAST_ATTEMPT_LABEL, SYNC_FAILED};
 use palisade_state::{Tx, View};
 
-use super::{ACTIVE, BY_SECRET, KEPT, PLACING, PROCESSES, Phase, Process, runner::Runner};
+use super::{
+    ACTIVE, BY_SECRET, KEPT, PLACING, PROCESSES, Patience, Phase, Process, runner::Runner,
+    silence::lose,
+};
 use crate::{records::CANCELS, step::shortened};
 
 /// Takes in the places that the placer has found. Its keys are job ids.
@@ -31,6 +35,10 @@ const FINISHED_KEPT: usize = 32;
 const BATCH_MAX: usize = 200;
 /// The most bytes of processes that one transaction writes, about.
 const BATCH_BYTES_MAX: usize = 400 * 1024;
+
+/// The codes with which a program that has run can end without an exit status.
+const MAY_FOLLOW_START: [&str; 5] =
+    ["CUT_OFF", "EXIT_UNKNOWN", "START_FAILED", ENGINE_UNAVAILABLE, SYNC_FAILED];
 
 pub(crate) fn place(cx: &Context, tx: &mut Tx, job: &str) -> Result<()> {
     let (view, mut changed, mut bytes) = (tx.view().clone(), 0, 0);
@@ -99,13 +107,15 @@ pub(crate) fn contribution(cx: &Context, view: &View, node: &NodeId) -> Result<N
             {
                 spec.wanted = Wanted::Offline;
             }
+            spec.labels.insert(TASK_LABEL.to_owned(), "true".to_owned());
             if spec.wanted == Wanted::Up {
+                if needs.patience == Patience::Longest {
+                    spec.labels.insert(LAST_ATTEMPT_LABEL.to_owned(), "true".to_owned());
+                }
                 options.mounts.extend(needs.into_mounts());
                 volumes::mark_used(view, &mut options.mounts)?;
                 volumes::mark_pools(view, &mut spec, &mut options)?;
                 gate::hold(view, &mut spec, &options.mounts)?;
-            } else {
-                spec.labels.insert(TASK_LABEL.to_owned(), "true".to_owned());
             }
             for one in spec.secret_env.values_mut() {
                 let secret = SecretRef { secret: one.secret.clone() };
@@ -203,38 +213,20 @@ fn observe(cx: &Context, tx: &mut Tx, row: &mut Process, seen: &Seen) -> Result<
     };
     let code = exit.map(|exit| if exit.signal > 0 { 128 + exit.signal } else { exit.code });
     row.exit_code = code.filter(|code| *code >= 0);
+    row.has_not_started = has_not_started(&row.failure_code, exit);
     row.switch_off(cx, tx, &why, true)
 }
 
-/// `SAFE-1`: ends a process whose node is absent, unless its retry could then overlap it where that matters.
-fn lose(cx: &Context, tx: &mut Tx, row: &mut Process, absence: Absence) -> Result<()> {
-    let (now_ms, name) = (tx.view().clock().now_ms, row.node_name.clone());
-    row.change(cx, tx, |instance| instance.lose(absence, now_ms))?;
-    let fenced_at_ms = row.instance().fenced_at_ms(absence, now_ms);
-    // A volume whose standby has taken over is set aside, and the end of its lease has stopped the process.
-    let held = volumes::of(tx.view(), &row.instance())?;
-    let has_failed_over = held.iter().any(|volume| volume.is_standby() || volume.is_unsent());
-    let writes = (!row.needs.volumes.is_empty() && !has_failed_over)
-        || (row.needs.writes_host_path && row.phase != Phase::Stopping);
-    let wait = match fenced_at_ms {
-        Some(at_ms) if at_ms > now_ms => {
-            "it is exclusive, so it ends once it must have stopped".to_owned()
+/// Whether a failure is that of a node which could not start the program. In doubt, the program has run.
+fn has_not_started(failure_code: &str, exit: Option<&Exit>) -> bool {
+    match exit {
+        // Another node would wait for the same client.
+        _ if failure_code.is_empty() || failure_code == "CLIENT_MISSING" => false,
+        None => true,
+        Some(exit) => {
+            exit.code < 0 && exit.signal == 0 && !MAY_FOLLOW_START.contains(&failure_code)
         }
-        None if writes && !absence.is_removed => {
-            format!(
-                "it writes there, so it waits until the node returns or `palisade node rm {name}` removes it"
-            )
-        }
-        _ => {
-            row.has_log = false;
-            row.runner.iter_mut().for_each(|runner| runner.is_lost = true);
-            return row.switch_off(cx, tx, &format!("node {name} was lost"), true);
-        }
-    };
-    if row.phase != Phase::Stopping {
-        (row.phase, row.message) = (Phase::Assigned, format!("node {name} is lost; {wait}"));
     }
-    Ok(())
 }
 
 /// Ends the processes of a lost node, and drops the oldest logs of a node that has too many.

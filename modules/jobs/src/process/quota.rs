@@ -101,6 +101,14 @@ impl Process {
         }
     }
 
+    /// The request that the placer gets once the quota allows that.
+    pub(super) fn demand_at_quota(&mut self) -> Option<&mut Demand> {
+        match &mut self.claim.as_mut()?.stage {
+            Stage::Waiting(demand) => Some(demand),
+            Stage::Unfit | Stage::Charged(_) => None,
+        }
+    }
+
     pub(super) fn is_at_quota(&self) -> bool {
         matches!(self.stage(), Some(Stage::Waiting(_)))
     }

@@ -24,6 +24,9 @@ use crate::{StepRef, records::is_default};
 pub(crate) struct Runner {
     /// Wall-clock milliseconds of its request, or of its latest progress.
     pub since_ms: u64,
+    /// Logical milliseconds since which its first task can have been under way.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub progress_ms: Option<u64>,
     /// How many tasks it has been granted.
     pub next_serial: u32,
     pub grant: Grant,

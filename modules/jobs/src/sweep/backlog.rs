@@ -1,12 +1,15 @@
 //! The copies of a sweep that wait for a runner.
 
+use palisade_contract::Result;
 use serde::{Deserialize, Serialize};
 
+use crate::retries::Setback;
+
 /// No new copy starts while so many ranges wait for another attempt, which bounds the sweep's row.
-const AGAIN_MAX: usize = 2000;
+const AGAIN_MAX: usize = 1000;
 
 /// Consecutive copies that were granted before.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Again {
     index: u32,
@@ -15,9 +18,13 @@ struct Again {
     attempt: u32,
     /// The logical milliseconds from which that may start.
     due_ms: u64,
+    /// Where they have failed, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    setbacks: Vec<Setback>,
 }
 
 /// The attempt of a copy that is next.
+#[derive(Clone, Copy)]
 pub(super) struct Next {
     pub index: u32,
     pub attempt: u32,
@@ -38,7 +45,8 @@ impl Backlog {
         Self { fresh, ..Self::default() }
     }
 
-    fn fresh_ready(&self) -> u32 {
+    /// How many copies that were never granted could start now.
+    pub fn fresh_ready(&self) -> u32 {
         if self.again.len() < AGAIN_MAX { self.fresh } else { 0 }
     }
 
@@ -59,43 +67,64 @@ impl Backlog {
         due.flat_map(|range| range.index..range.index + range.count).chain(self.cursor..)
     }
 
-    /// Takes the next copy. `has_succeeded` says which need not run.
-    pub(super) fn take<E>(
-        &mut self,
-        now_ms: u64,
-        mut has_succeeded: impl FnMut(u32) -> Result<bool, E>,
-    ) -> Result<Option<Next>, E> {
-        if let Some(at) = self.again.iter().position(|range| range.due_ms <= now_ms) {
-            let range = &mut self.again[at];
-            let taken = Next { index: range.index, attempt: range.attempt };
-            range.index += 1;
-            range.count -= 1;
-            if range.count == 0 {
-                self.again.remove(at);
-            }
-            return Ok(Some(taken));
-        }
-        if self.fresh_ready() == 0 {
-            return Ok(None);
-        }
-        while has_succeeded(self.cursor)? {
-            self.cursor += 1;
-        }
-        let taken = Next { index: self.cursor, attempt: 1 };
-        self.cursor += 1;
-        self.fresh -= 1;
-        Ok(Some(taken))
+    /// Where the copies that could start again now have failed.
+    pub(super) fn due_setbacks(&self, now_ms: u64) -> impl Iterator<Item = &[Setback]> {
+        self.again.iter().filter(move |range| range.due_ms <= now_ms).map(|range| &*range.setbacks)
     }
 
-    pub fn put_back(&mut self, index: u32, attempt: u32, due_ms: u64) {
-        match self.again.last_mut() {
-            Some(last)
-                if (last.index + last.count, last.attempt, last.due_ms)
-                    == (index, attempt, due_ms) =>
-            {
-                last.count += 1;
+    /// Takes up to `most` copies that were granted before, and whose setbacks `accepts`.
+    pub(super) fn take_again(
+        &mut self,
+        now_ms: u64,
+        most: usize,
+        mut accepts: impl FnMut(&[Setback]) -> Result<bool>,
+    ) -> Result<Vec<Next>> {
+        let mut taken = Vec::new();
+        for range in self.again.iter_mut().filter(|range| range.due_ms <= now_ms) {
+            if taken.len() == most {
+                break;
             }
-            _ => self.again.push(Again { index, count: 1, attempt, due_ms }),
+            if !accepts(&range.setbacks)? {
+                continue;
+            }
+            while range.count > 0 && taken.len() < most {
+                taken.push(Next { index: range.index, attempt: range.attempt });
+                range.index += 1;
+                range.count -= 1;
+            }
+        }
+        self.again.retain(|range| range.count > 0);
+        Ok(taken)
+    }
+
+    /// Takes up to `most` copies that were never granted. `has_succeeded` says which need not run.
+    pub(super) fn take_fresh(
+        &mut self,
+        most: usize,
+        mut has_succeeded: impl FnMut(u32) -> Result<bool>,
+    ) -> Result<Vec<Next>> {
+        let mut taken = Vec::new();
+        while taken.len() < most && self.fresh_ready() > 0 {
+            if !has_succeeded(self.cursor)? {
+                taken.push(Next { index: self.cursor, attempt: 1 });
+                self.fresh -= 1;
+            }
+            self.cursor += 1;
+        }
+        Ok(taken)
+    }
+
+    pub(super) fn put_back(&mut self, next: Next, due_ms: u64, setbacks: Vec<Setback>) {
+        let Next { index, attempt } = next;
+        let continues = |last: &&mut Again| {
+            last.index + last.count == index
+                && last.attempt == attempt
+                && last.due_ms == due_ms
+                && last.setbacks == setbacks
+        };
+        match self.again.last_mut().filter(continues) {
+            Some(last) => last.count += 1,
+            None => self.again.push(Again { index, count: 1, attempt, due_ms, setbacks }),
         }
     }
 }

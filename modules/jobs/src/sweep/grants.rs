@@ -1,5 +1,6 @@
 //! How many runners a sweep has, and how many tasks each is granted.
 
+use palisade_capacity::service::Pools;
 use palisade_contract::{Result, node::Node};
 use palisade_inventory::NodeQuestions;
 use palisade_runner::Task;
@@ -7,10 +8,13 @@ use palisade_runner::Task;
 use super::{
     CpuCount, Pace,
     backlog::Next,
+    nodes::Allowance,
+    placement::Liking,
     poll::{LiveRunner, Poll, Start},
 };
 use crate::process::{
-    self, Process,
+    self, Patience, Process,
+    avoid::Candidates,
     runner::{Group, Runner},
 };
 
@@ -46,34 +50,73 @@ impl Poll<'_, '_> {
         (task_ms < LONG_TASK_MS && self.step.now_ms < last_end_ms + GRANT_MS).then_some(task_ms)
     }
 
-    /// How many tasks a runner that holds `held` should get.
-    fn grant_size(&self, held: usize) -> u64 {
-        let Some(task_ms) = self.short_task_ms() else { return u64::from(held == 0) };
+    /// How many more tasks a runner on this node should get.
+    fn grant_size(&self, runner: &Runner, node: &String) -> u64 {
+        let held = runner.grant.tasks.0.len() as u64;
+        if self.row.nodes.allowance(node, self.step.now_ms) == Allowance::Nothing {
+            return 0;
+        }
+        let takes_several = !runner.is_single && !self.outdone.contains(node);
+        let Some(task_ms) = self.short_task_ms().filter(|_| takes_several) else {
+            return u64::from(held == 0);
+        };
+
         let ready = self.backlog.ready(self.step.now_ms);
         let share =
             u64::from(ready.div_ceil(self.row.runners.total().max(1))).max(GRANT_MS_MIN / task_ms);
-        (GRANT_MS / task_ms).min(GRANT_TASKS_MAX).saturating_sub(held as u64).min(share)
+        // Grants start at one task and at most double, so a node that fails everything shows that at little cost.
+        let proven = u64::from(runner.next_serial) - held;
+        (GRANT_MS / task_ms).min(GRANT_TASKS_MAX).min(proven + 1).saturating_sub(held).min(share)
     }
 
-    fn grant(&mut self, runner: &mut Runner, count: u64) -> Result<()> {
+    /// Takes up to `most` copies for a node. Those that would rather run elsewhere come last.
+    fn take_copies(&mut self, node: &String, most: usize) -> Result<Vec<Next>> {
         let now_ms = self.step.now_ms;
-        let reference = &self.step.reference;
-        if runner.grant.tasks.0.is_empty() {
-            runner.since_ms = self.tx.view().clock().wall_ms;
+        let candidates =
+            Candidates { cx: self.step.cx, view: &self.view, demand: &self.sweep.demand };
+        let mut taken = self.backlog.take_again(now_ms, most, |setbacks| {
+            Ok(self.likings.of(&candidates, setbacks, node)? == Liking::Welcome)
+        })?;
+        taken.extend(self.backlog.take_fresh(most - taken.len(), |index| {
+            let is_rerun = self.sweep.earlier_job.is_some();
+            Ok(is_rerun && !self.pages.of(self.tx, &self.step.reference, index)?.is_empty())
+        })?);
+        taken.extend(self.backlog.take_again(now_ms, most - taken.len(), |setbacks| {
+            Ok(self.likings.of(&candidates, setbacks, node)? == Liking::Disliked)
+        })?);
+        Ok(taken)
+    }
+
+    fn grant(&mut self, process: &Process, runner: &mut Runner) -> Result<()> {
+        let node = &process.node_name;
+        let most = usize::try_from(self.grant_size(runner, node)).unwrap_or(0);
+        let copies = self.take_copies(node, most)?;
+        if copies.is_empty() {
+            return Ok(());
         }
-        for _ in 0..count {
-            let has_succeeded = |index| -> Result<bool> {
-                let is_rerun = self.sweep.earlier_job.is_some();
-                Ok(is_rerun && self.pages.last(self.tx, reference, index)?.is_some())
-            };
-            let Some(Next { index, attempt }) = self.backlog.take(now_ms, has_succeeded)? else {
-                break;
-            };
+
+        if runner.grant.tasks.0.is_empty() {
+            runner.since_ms = self.view.clock().wall_ms;
+            runner.progress_ms = Some(self.step.now_ms);
+        }
+        self.row.nodes.begin_probe(node, process.id());
+        for Next { index, attempt } in copies {
             let item = self.sweep.items.get(index as usize).cloned();
             runner.grant.tasks.0.push(Task { serial: runner.next_serial, index, attempt, item });
             runner.next_serial += 1;
         }
         Ok(())
+    }
+
+    /// Whether any task of a runner has no retry left.
+    fn has_last_attempt(&mut self, runner: &Runner) -> Result<bool> {
+        let retries = self.sweep.retries.count;
+        for task in runner.grant.tasks.0.iter().filter(|task| task.attempt > retries) {
+            if retries == 0 || self.failures_of(task.index)? >= retries {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     fn is_closed(&self) -> bool {
@@ -84,7 +127,7 @@ impl Poll<'_, '_> {
     pub(super) fn supply(&mut self, live: LiveRunner) -> Result<()> {
         let LiveRunner { mut process, mut runner, has_progress } = live;
         let cx = self.step.cx;
-        let view = self.tx.view().clone();
+        let view = self.view.clone();
         let node = process.node.as_ref().map(|id| cx.ports.nodes.get()?.find(&view, id.as_str()));
         let node = node.transpose()?.flatten().filter(|_| process.is_wanted() && !self.is_closed());
         let held = runner.grant.tasks.0.len();
@@ -100,10 +143,11 @@ impl Poll<'_, '_> {
             && !self.step.must_yield_slot
             && !process.must_give_back(cx, &view, &node)?
         {
-            self.grant(&mut runner, self.grant_size(held))?;
+            self.grant(&process, &mut runner)?;
         }
 
         let is_idle = runner.grant.tasks.0.is_empty();
+        process.set_patience(Patience::of_attempt(self.has_last_attempt(&runner)?));
         process.runner = Some(runner);
         let is_late = process.times_out_at_ms().is_some_and(|at_ms| self.step.is_due(at_ms));
         if process.is_wanted() && (is_idle || is_late) {
@@ -121,7 +165,7 @@ impl Poll<'_, '_> {
     ) -> Result<()> {
         runner.is_single = !process.can_take_grants(node);
         runner.grant.timeout_ms = self.sweep.timeout_ms;
-        self.grant(runner, if runner.is_single { 1 } else { self.grant_size(0) })?;
+        self.grant(process, runner)?;
         let Some(first) = runner.grant.tasks.0.first() else { return Ok(()) };
         if runner.is_single {
             process.become_task(first);
@@ -142,23 +186,42 @@ impl Poll<'_, '_> {
             wanted = wanted.min(useful.max(1).saturating_sub(placed));
             self.step.poll_within(GRANT_MS);
         }
-        if let Some(pool) = &self.sweep.per_cpu_of {
-            wanted = wanted.min(self.cpus_of(pool)?.saturating_sub(placed));
+        if self.sweep.is_per_cpu && wanted > 0 {
+            wanted = wanted.min(self.usable_cpus()?.saturating_sub(placed));
+            // A node may join, or come back.
+            self.step.poll_within(COUNT_CPUS_MS);
         }
         Ok(wanted)
     }
 
-    /// At least 1, so that a pool without a node has a request that says so.
-    fn cpus_of(&mut self, pool: &str) -> Result<u32> {
+    /// The CPUs of the nodes that new runners may use. It is at least 1, so that a pool without a node has a request that
+    /// says so.
+    fn usable_cpus(&mut self) -> Result<u32> {
         let now_ms = self.step.now_ms;
-        if let Some(known) = self.row.cpus
+        let demand = &self.sweep.demand;
+        // A workspace gets its node with the first runner, so the count of a few named nodes is not reused.
+        if let Some(known) = self.row.cpus.filter(|_| demand.includes.is_empty())
             && now_ms < known.counted_at_ms + COUNT_CPUS_MS
         {
             return Ok(known.cpus);
         }
-        let nodes = self.step.cx.ports.nodes.get()?.list(self.tx.view())?;
-        let open = nodes.iter().filter(|node| node.pool == pool && node.can_take_work());
-        let cpus = open.map(|node| node.facts.threads).sum::<u32>().max(1);
+
+        let pools = self.step.cx.service::<dyn Pools>()?;
+        let nodes = self.step.cx.ports.nodes.get()?;
+        let named =
+            demand.includes.iter().filter_map(|name| nodes.find(&self.view, name).transpose());
+        let all = if demand.includes.is_empty() {
+            nodes.list(&self.view)?
+        } else {
+            named.collect::<Result<_>>()?
+        };
+        let mut cpus = 0;
+        for node in all.iter().filter(|node| node.can_take_work()) {
+            if !self.row.excluded.contains(&node.name) && pools.allows(demand, node)? {
+                cpus += node.facts.threads;
+            }
+        }
+        let cpus = cpus.max(1);
         self.row.cpus = Some(CpuCount { cpus, counted_at_ms: now_ms });
         Ok(cpus)
     }

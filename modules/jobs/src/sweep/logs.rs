@@ -43,6 +43,17 @@ fn position(at: u64) -> Position {
     Position::new(file, offset)
 }
 
+/// Adds a gap if the node has found less than the log should have. The node marks only a gap that a line follows.
+fn with_missing_end(items: logs::Items, until: Option<Position>) -> logs::Items {
+    let mark = move |item| match item {
+        Item::End(cursors) if cursors.first().map(|cursor| cursor.position) < until => {
+            Item::Gap { source: 0, at_ms: 0 }
+        }
+        other => other,
+    };
+    items.map_ok(mark).boxed()
+}
+
 /// How many attempts of a copy have started or ended; `None` if the sweep has no such copy.
 pub(crate) fn attempts(view: &View, step: &StepRef, index: u32) -> Result<Option<u32>> {
     let page = Page::read(view, step, index / PAGE_COPIES)?;
@@ -60,6 +71,10 @@ impl CopyLog {
         let page = Page::read(view, &self.step, self.index / PAGE_COPIES)?;
         let ended = page.of(self.index);
         match ended.iter().find(|attempt| attempt.number == self.attempt) {
+            Some(Attempt { log: LogRange::UNKNOWN, .. }) => {
+                let detail = "its runner was lost before it said where this copy's output is";
+                return Err(Error::new(Code::NotFound, detail));
+            }
             Some(Attempt { origin: Some(origin), log, .. }) if !log.is_empty() => {
                 return Ok(Place::Ended(origin.clone(), *log));
             }
@@ -91,15 +106,16 @@ impl CopyLog {
                 Place::Unknown => return Ok((stream::empty().boxed(), self.follow)),
                 Place::Nowhere => return Ok((stream::empty().boxed(), false)),
             };
+            let until = length.map(|length| position(start + length));
             let source = Source {
                 id: origin.runner.key(),
                 after: cursor.or(Some(Cursor { position: position(start), marker: 0 })),
-                until: length.map(|length| position(start + length)),
+                until,
                 ..Source::default()
             };
             let items = logs::history(&self.cx, (&origin.node, &origin.node_name), source).await?;
             if matches!(place, Place::Ended(..)) {
-                return Ok((items, false));
+                return Ok((with_missing_end(items, until), false));
             }
             // The node has fixed the end of its response by now. A later task would have been stored before that.
             if self.place(&self.cx.store.linearizable().await?)? == place {

@@ -7,25 +7,31 @@
 //! - `SWEEP-1` Each copy is in one place: the backlog, the grant of one runner, or the results with its last attempt.
 //!   A grant is stored before its agent hears of it.
 
+mod attempts;
 mod backlog;
 pub(crate) mod copies;
 mod counts;
+mod doctor;
 mod grants;
 pub(crate) mod logs;
+mod nodes;
+mod placement;
 mod poll;
 pub(crate) mod results;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_contract::Result;
+use palisade_contract::{Result, ports::Demand};
 use palisade_scheduler::dag::{self, Copies, State};
 use palisade_state::{Table, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use self::{backlog::Backlog, counts::RunnerCounts};
+pub(crate) use self::doctor::finding;
+pub use self::nodes::FailingNode;
+use self::{backlog::Backlog, counts::RunnerCounts, nodes::NodeRecords};
 use crate::{
-    Jobs, StepCounts,
+    Jobs, Retries, StepCounts,
     records::{self, is_default, numbered, serialize_as_list},
 };
 
@@ -37,37 +43,8 @@ const INDEXES_KEPT: usize = 100;
 const REASONS_KEPT: usize = 20;
 const REASONS_SHOWN: usize = 5;
 
-/// When a task that has failed is tried again.
-#[derive(Clone, Debug, Default)]
-pub struct Retries {
-    /// How often at most.
-    pub count: u32,
-    /// The exit codes after which it is. Empty: any.
-    pub exit_codes: Vec<u8>,
-    /// The pause before it is.
-    pub delay_ms: u64,
-}
-
-impl Retries {
-    /// Whether a task gets another attempt after so many failures. One without an exit code, as on a lost node, does.
-    #[must_use]
-    pub fn allow(&self, failures: u32, exit_code: Option<i32>) -> bool {
-        let is_listed = |code| self.exit_codes.iter().any(|listed| i32::from(*listed) == code);
-        failures <= self.count && (self.exit_codes.is_empty() || exit_code.is_none_or(is_listed))
-    }
-
-    /// The message of a task after so many failures.
-    #[must_use]
-    pub fn explain(&self, failures: u32, why: &str) -> String {
-        match self.count {
-            0 => why.to_owned(),
-            count => format!("attempt {failures} of {} failed: {why}", count + 1),
-        }
-    }
-}
-
 /// What a sweep runs. Its step gives the same at each poll.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct SweepSpec {
     /// How many copies there are.
     pub count: u32,
@@ -77,8 +54,10 @@ pub struct SweepSpec {
     pub retries: Retries,
     /// The time limit of one attempt.
     pub timeout_ms: Option<u64>,
-    /// The pool for whose CPUs it has one runner each, because no requests limit them.
-    pub per_cpu_of: Option<String>,
+    /// What a runner asks of a node, with the node to which its volumes tie it.
+    pub demand: Demand,
+    /// It has one runner for each CPU of its nodes, because no requests limit them.
+    pub is_per_cpu: bool,
     /// The job whose copies of this step need not run again if they have succeeded.
     pub earlier_job: Option<String>,
 }
@@ -86,12 +65,12 @@ pub struct SweepSpec {
 /// The step that a sweep is.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 pub(crate) struct SweepStep {
-    position: u32,
+    pub position: u32,
     name: String,
 }
 serialize_as_list!(SweepStep: position, name);
 
-/// The most runners for [`SweepSpec::per_cpu_of`].
+/// The most runners for [`SweepSpec::is_per_cpu`].
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
 pub(crate) struct CpuCount {
     cpus: u32,
@@ -136,6 +115,14 @@ pub(crate) struct SweepRow {
     /// How many copies have failed for each reason.
     #[serde(skip_serializing_if = "is_default")]
     pub reasons: BTreeMap<String, u32>,
+    /// The program of a copy has run.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_started: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub nodes: NodeRecords,
+    /// The nodes that the requests of its new runners exclude.
+    #[serde(skip_serializing_if = "is_default")]
+    pub excluded: Vec<String>,
 }
 
 /// By `<job>/<position>`.
@@ -154,6 +141,9 @@ pub struct SweepRecord {
     pub failed_indexes: Vec<u32>,
     /// Their five commonest reasons, the commonest first.
     pub reasons: Vec<FailureReason>,
+    /// The nodes that fail its copies while another node does better. They get one copy at a time. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failing_nodes: Vec<FailingNode>,
 }
 
 /// Why some copies of a step have failed.
@@ -224,6 +214,7 @@ impl SweepRow {
             copies: StepCounts { total, queued, running, done, failed, cancelled },
             failed_indexes: self.failed_indexes.iter().copied().collect(),
             reasons: reasons.into_iter().take(REASONS_SHOWN).map(reason).collect(),
+            failing_nodes: self.nodes.failing(),
         };
         Ok((record, state))
     }

@@ -10,6 +10,7 @@ use crate::{
     StepRef,
     process::Process,
     records::{is_default, serialize_as_list},
+    retries::FailedAttempt,
 };
 
 pub(crate) const PAGE_COPIES: u32 = 128;
@@ -29,7 +30,7 @@ pub(crate) enum Verdict {
     Failed,
     /// It failed, and another attempt follows.
     Retried,
-    /// It gave way to other work, and another attempt follows.
+    /// Another attempt follows, and uses no retry. It gave way to other work, or its node could not start it.
     Interrupted,
     Cancelled,
 }
@@ -80,7 +81,7 @@ impl Period {
 }
 
 /// The part of its runner's log that is an attempt's output.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LogRange {
     pub start: u64,
     /// Without one, it is the rest of that log.
@@ -89,6 +90,8 @@ pub(crate) struct LogRange {
 
 impl LogRange {
     pub const EMPTY: Self = Self { start: 0, length: Some(0) };
+    /// That of an attempt whose output cannot be told from that of others.
+    pub const UNKNOWN: Self = Self { start: u64::MAX, length: None };
 
     pub fn is_empty(self) -> bool {
         self.length == Some(0)
@@ -108,6 +111,23 @@ pub(crate) struct Attempt {
 impl Attempt {
     pub fn has_succeeded(&self) -> bool {
         matches!(self.ending.verdict, Verdict::Done | Verdict::Reused)
+    }
+
+    /// Whether its node could not start it, and it went to another.
+    pub fn was_moved(&self) -> bool {
+        self.ending.verdict == Verdict::Interrupted && !self.ending.failure_code.is_empty()
+    }
+
+    /// What is known of it, if it has failed on a node and another attempt follows.
+    pub fn failure(&self) -> Option<FailedAttempt<'_>> {
+        let has_failed = self.ending.verdict == Verdict::Retried || self.was_moved();
+        let origin = self.origin.as_ref().filter(|_| has_failed)?;
+        Some(FailedAttempt {
+            node: &origin.node_name,
+            message: &self.ending.message,
+            exit_code: self.ending.exit_code,
+            ran_ms: self.period.length_ms(),
+        })
     }
 }
 
@@ -226,8 +246,9 @@ impl Pages {
         })
     }
 
-    pub fn last(&mut self, tx: &mut Tx, step: &StepRef, index: u32) -> Result<Option<&Attempt>> {
-        Ok(self.open(tx, step, index)?.page.of(index).last())
+    /// The attempts of a copy, oldest first.
+    pub fn of(&mut self, tx: &mut Tx, step: &StepRef, index: u32) -> Result<&[Attempt]> {
+        Ok(self.open(tx, step, index)?.page.of(index))
     }
 
     pub fn add(&mut self, tx: &mut Tx, step: &StepRef, index: u32, attempt: Attempt) -> Result<()> {

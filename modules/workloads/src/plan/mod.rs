@@ -7,6 +7,7 @@
 mod admit;
 pub(crate) mod adopt;
 mod cluster;
+mod crash_loops;
 pub(crate) mod demand;
 pub(crate) mod engine;
 mod go_back;
@@ -208,6 +209,7 @@ impl ReconcilePlan<'_> {
     ///   halts the rollout after a failed job, which `roll` would otherwise continue.
     /// - `tend_reallocations` follows `tend_jobs`, since it waits for the end of a job and must see the halt after it.
     /// - `release_finished` precedes `tend_moves`, which would otherwise run finished work again elsewhere (`WL-4`).
+    /// - `leave_crashing_nodes` precedes `tend_moves`, which carries out the moves that it asks for.
     /// - `tend_moves` precedes `roll`. A move's replacement counts only once it has taken over, so `roll` would fill
     ///   the place of an old instance that has left a second time.
     /// - `roll` follows all of these because it decides from the counts. If one of them has set `again`, the counts are
@@ -241,6 +243,7 @@ impl ReconcilePlan<'_> {
         self.tend_jobs()?;
         self.tend_reallocations();
         self.release_finished()?;
+        self.leave_crashing_nodes()?;
         self.tend_moves()?;
         self.roll()?;
         self.tend_vacancies()?;

@@ -24,7 +24,7 @@ use super::{
     adopt::allows,
     demand::{demand, mark},
 };
-use crate::records::{InstanceRow, Ops, Trial, Vacancy, WorkloadRow};
+use crate::records::{CrashedOn, InstanceRow, Ops, Trial, Vacancy, WorkloadRow};
 
 /// The estimated bytes that the new instances of one plan may take, for each instance that it may change.
 const BYTES_EACH: usize = 1966;
@@ -362,6 +362,17 @@ impl ReconcilePlan<'_> {
         Ok(is_usable(free).then_some(free))
     }
 
+    /// The nodes that the replacement of a moving instance avoids. A drain or a user's move overrules them.
+    fn nodes_left_by(&self, old: Option<&InstanceId>) -> Vec<CrashedOn> {
+        let is_for_crashes = |row: &&InstanceRow| {
+            row.moving
+                .as_ref()
+                .is_some_and(|request| request.reason.starts_with(super::crash_loops::REASON))
+        };
+        let old = old.and_then(|id| self.rows.get(id)).filter(is_for_crashes);
+        old.map(|row| row.ops.crashed_on.clone()).unwrap_or_default()
+    }
+
     fn create(
         &mut self,
         batch: &mut Batch,
@@ -395,6 +406,8 @@ impl ReconcilePlan<'_> {
             demand(placed_as.as_ref().unwrap_or(source), data.id.clone(), trial.is_some());
         let bound_to = self.binding(source, &vacancy, moves_from.is_some())?;
         request.excludes.extend(moves_from.clone());
+        let crashed_on = self.nodes_left_by(old.as_ref().filter(|_| moves_from.is_some()));
+        request.excludes.extend(crashed_on.iter().map(|one| one.node.clone()));
         mark(&mut request, spec, batch.has_loss || old.is_some())?;
         if let Some(node) = &bound_to {
             pin_to(&mut request, node);
@@ -430,7 +443,12 @@ impl ReconcilePlan<'_> {
             restarts: self.workload.restarts,
             trial: if vacancy.stopped { None } else { trial },
             lease: None,
-            ops: Ops { stopped: vacancy.stopped, image_data: vacancy.image_data, ..Ops::default() },
+            ops: Ops {
+                stopped: vacancy.stopped,
+                image_data: vacancy.image_data,
+                crashed_on,
+                ..Ops::default()
+            },
             moving: None,
             replaces: if moves_from.is_some() { old.clone() } else { None },
             succeeds,

@@ -72,7 +72,9 @@ impl Cluster for Fake {
     fn is_allocated(&self, _: &InstanceId) -> Result<bool> { Ok(true) }
     fn misfits(&self, _: &InstanceRow) -> Result<Vec<Misfit>> { Ok(Vec::new()) }
     fn try_place(&self, _: &Demand) -> Result<(Option<String>, Vec<Misfit>)> { Ok((Some("a".into()), Vec::new())) }
-    fn count_fitting(&self, _: &Demand, most: usize) -> Result<usize> { Ok(most) }
+    fn count_fitting(&self, asked: &Demand, most: usize) -> Result<usize> {
+        Ok(if self.nodes.iter().all(|node| asked.excludes.contains(&node.name)) { 0 } else { most })
+    }
     fn first_unplaced(&self, _: &[InstanceId], _: &[Successor]) -> Result<Option<Unplaced>> { Ok(None) }
     fn resizable(&self, _: &[Demand]) -> Result<BTreeSet<InstanceId>> { Ok(BTreeSet::new()) }
     fn volume(&self, _: &str, _: &str) -> Result<Option<VolumeRow>> { Ok(None) }
@@ -295,6 +297,63 @@ fn the_rest_start_together_once_the_first_instance_has_passed() {
         model.counted().filter(|row| row.version == version && row.place.is_some()).count()
     };
     assert_eq!((placed(1), placed(2)), (2, 3));
+}
+
+impl Model {
+    /// Has the instances with these numbers crash again and again. Returns the nodes of those that have moved.
+    fn crash(&mut self, numbers: &[u64]) -> Vec<String> {
+        self.edit(
+            |row| numbers.contains(&row.number),
+            |row| {
+                let mut seen = row.seen.clone();
+                (seen.phase, seen.pid) = (InstancePhase::CrashLoop, 0);
+                row.instance.observe(seen);
+                row.ops.crashes = serde_json::from_value(json!({"count": 3})).unwrap();
+                true
+            },
+        );
+        self.settle();
+        let moved =
+            self.input.rows.values().filter(|row| row.is_live() && !row.ops.crashed_on.is_empty());
+        moved.map(|row| row.place.as_ref().unwrap().node_name.clone()).collect()
+    }
+}
+
+#[test]
+fn an_instance_in_a_crash_loop_tries_each_other_node_once() {
+    let mut model = Model::new(false, 1);
+    model.converge();
+    let first = model.counted().find(|row| row.number == 1).unwrap();
+    let mut visited = vec![first.place.as_ref().unwrap().node_name.clone()];
+    let sibling =
+        model.counted().find(|row| row.number == 2).unwrap().place.clone().unwrap().node_name;
+
+    for _ in 0..3 {
+        let numbers =
+            Vec::from_iter(model.counted().map(|row| row.number).filter(|number| *number != 2));
+        let [node] = model.crash(&numbers).try_into().unwrap();
+        if visited.last() == Some(&node) {
+            assert!(
+                node == sibling || visited.len() == 3,
+                "it stays only beside the healthy one, or at last"
+            );
+            break;
+        }
+        assert!(!visited.contains(&node));
+        visited.push(node);
+        model.converge();
+    }
+    assert!(visited.len() > 1);
+    assert_eq!(model.counted().count(), 2);
+}
+
+#[test]
+fn a_crash_loop_stays_if_it_has_data_or_all_instances_crash() {
+    for (writes, numbers) in [(true, &[1][..]), (false, &[1, 2][..])] {
+        let mut model = Model::new(writes, 1);
+        model.converge();
+        assert_eq!(model.crash(numbers), [""; 0]);
+    }
 }
 
 /// `SAFE-6`: its count grows when a node returns, which would turn a surge into a charge that nothing has admitted.

@@ -163,6 +163,9 @@ pub struct Ops {
     pub image_data: Option<ImageData>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub crashes: Option<Crashes>,
+    /// The nodes that it or its predecessors have left because of a crash loop.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub crashed_on: Vec<super::CrashedOn>,
     #[serde(skip_serializing_if = "EarlierVersions::is_empty")]
     pub earlier_versions: EarlierVersions,
 }

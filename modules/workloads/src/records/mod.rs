@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::origins::{Origin, Origins};
 pub(crate) use self::reason::VersionReason;
-pub use self::runs::{Crashes, EarlierVersions};
+pub use self::runs::{CrashedOn, Crashes, EarlierVersions};
 use crate::spec::WorkloadSpec;
 
 /// The reconciler that converges workloads; its keys are their ids.

@@ -13,6 +13,26 @@ const RECOVERY_MS_MIN: u64 = 30_000;
 /// Each takes space in the instance's row.
 const EARLIER_VERSIONS_MAX: usize = 16;
 
+/// For how long the successors of an instance avoid a node on which it was in a crash loop.
+const AVOIDED_MS: u64 = 3_600_000;
+
+/// A node that an instance has left because of a crash loop.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct CrashedOn {
+    /// Its name.
+    pub node: String,
+    /// Logical milliseconds.
+    pub at_ms: u64,
+}
+
+impl CrashedOn {
+    /// Those that are still avoided.
+    pub(crate) fn recent(all: &[Self], now_ms: u64) -> Vec<Self> {
+        all.iter().filter(|one| now_ms < one.at_ms + AVOIDED_MS).cloned().collect()
+    }
+}
+
 /// The crashes of an instance that have followed each other closely.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -58,7 +78,7 @@ impl Crashes {
     }
 
     /// Whether the present run has lasted so long that a crash would begin a new row.
-    fn is_over(self, now_ms: u64) -> bool {
+    pub(crate) fn is_over(self, now_ms: u64) -> bool {
         let limit_ms = if self.count < LOOP_CRASHES_MIN {
             SHORT_RUN_MS_MAX
         } else {

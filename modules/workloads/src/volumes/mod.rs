@@ -14,9 +14,10 @@ use std::collections::BTreeSet;
 
 use palisade_contract::{NodeId, Result};
 use palisade_instances::{
-    disks::{DISKS, DiskRow, UNREPORTED},
+    disks::{DISKS, UNREPORTED},
     volumes::{Deletion, VOLUMES, VolumeRow},
 };
+use palisade_node_config::volume_names::is_workspace;
 use palisade_state::View;
 
 use crate::{
@@ -38,13 +39,13 @@ pub fn nodes_with_volumes(view: &View) -> Result<BTreeSet<NodeId>> {
         .collect())
 }
 
-/// The nodes whose trash has a volume that is not just a copy.
+/// The nodes whose trash has a volume that is neither just a copy nor the workspace of a run.
 ///
 /// # Errors
 /// A record cannot be read.
 pub fn nodes_with_trash(view: &View) -> Result<BTreeSet<NodeId>> {
     let rows = DISKS.all(view)?.into_iter().map(|(_, row)| row.value);
-    let deleted = rows.filter(DiskRow::is_deleted_original);
+    let deleted = rows.filter(|row| row.is_deleted_original() && !is_workspace(&row.name));
     Ok(deleted.filter_map(|row| NodeId::parse(&row.node)).collect())
 }
 

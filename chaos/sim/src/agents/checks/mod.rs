@@ -3,6 +3,7 @@
 
 mod apps;
 mod data;
+mod durable;
 mod epochs;
 pub(super) mod ledger;
 mod losses;
@@ -287,6 +288,10 @@ impl Fleet {
             self.observe();
         }
         self.checks().losses.begun(id);
+        for other in self.machines() {
+            let lost = std::mem::take(&mut other.state().lost_tasks);
+            lost.iter().for_each(|spec| self.checks().tasks.forget(spec));
+        }
         let running = self.processes();
         let is_new = |one: &&Process| one.spec.id == id && one.machine == machine.name;
         let Some(new) = running.iter().find(is_new) else { return };

@@ -142,6 +142,13 @@ impl Tasks {
         self.succeeded.insert((task(spec), attempt(spec)), was_stopped);
     }
 
+    /// A power cut has left no trace of this attempt of a runner, so any runner may start it again.
+    pub(super) fn forget(&mut self, spec: &InstanceSpec) {
+        let key = (task(spec), attempt(spec));
+        self.attempts.remove(&key);
+        self.succeeded.remove(&key);
+    }
+
     /// Checks a task that has just started. `stored` is absent if no replica has the newest state.
     pub(super) fn begun(&mut self, new: &Process, running: &[Process], stored: Option<Stored>) {
         let (own, number) = (task(&new.spec), attempt(&new.spec));

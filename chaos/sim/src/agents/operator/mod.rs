@@ -17,6 +17,7 @@ mod routes;
 mod setup;
 mod snapshots;
 mod specs;
+mod sweeps;
 mod variables;
 mod volumes;
 mod workloads;

@@ -21,7 +21,7 @@ use super::{
     },
     Activity, Session, Task, Tenant, apps, data, nodes, pair, pipelines, queue, routes, snapshots,
     specs::{CLOUD, CPU_MILLI, Kind, Template},
-    workloads,
+    sweeps, workloads,
 };
 
 const TENANTS: [&str; 2] = ["north", "south"];
@@ -62,6 +62,9 @@ pub(super) async fn run(mut session: Session) {
     }
     if operator.has(Activity::Queue) {
         operator.spawn(queue::run(open("queue")));
+    }
+    if operator.has(Activity::Sweeps) {
+        operator.spawn(sweeps::run(open("sweeps")));
     }
     nodes::start(open("nodes"));
     if operator.has(Activity::Databases) || operator.plan.mix.loses_records() {

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::has_finished;
 use crate::{
     commands::{job::below, logs::marks::Marks},
-    output::{Failure, Outcome, Untrusted, shown},
+    output::{Exit, Failure, Outcome, Untrusted, shown},
 };
 
 /// The maximum number of consecutive reconnects without progress.
@@ -88,7 +88,11 @@ impl Log {
             None => self.stream(client, follow, feed).await,
         };
         write(&[filter.feed(&marks.finish()), filter.finish()].concat())?;
-        copied
+        copied?;
+        if marks.has_gap {
+            return Err(Failure::new(Exit::NotFound, "its node has only a part of it"));
+        }
+        Ok(())
     }
 
     async fn stream(
