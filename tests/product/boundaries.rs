@@ -174,6 +174,7 @@ fn only_the_trash_deletes_the_data_of_volumes() {
         ("driver/docker/volumes/compare.rs", 1, "a fresh copy of an image's VOLUME"),
         ("driver/docker/volumes.rs", 2, "an image's VOLUME that has only the image's files"),
         ("driver/process/lifecycle.rs", 1, "an instance's directory, which only links to volumes"),
+        ("driver/task_end.rs", 1, "a task's scratch directories, which only link to volumes"),
         ("features/logs/archive.rs", 1, "logs"),
         ("features/discovery/sync.rs", 1, "the files of service discovery"),
         ("features/host/guard.rs", 1, "the earlier files of the agent's unit"),

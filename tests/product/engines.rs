@@ -146,7 +146,8 @@ fn a_task_without_retries_fails_and_names_the_engine() {
     let (site, job) = Site::running("jobs.run", &json!({"name": "once", "steps": steps}));
     let step = || site.first("jobs.steps", &json!({"job": job["id"]}));
 
-    site.pass(54, Containers::Stopped);
+    // With no retry left, it waits for as long as it would for a silent node.
+    site.pass(594, Containers::Stopped);
     assert_eq!(step()["state"], "running");
 
     site.pass(90, Containers::Stopped);

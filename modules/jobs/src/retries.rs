@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{process::TIMED_OUT, records::is_default};
+use crate::records::is_default;
 
 /// The most nodes that are asked to start a task before that counts as its failure.
 pub(crate) const START_NODES_MAX: usize = 3;
@@ -34,7 +34,8 @@ pub(crate) struct Setback {
 /// What is known of a failed attempt.
 pub(crate) struct FailedAttempt<'a> {
     pub node: &'a str,
-    pub message: &'a str,
+    /// Empty if it has not failed by itself, as at its time limit.
+    pub code: &'a str,
     pub exit_code: Option<i32>,
     pub ran_ms: u64,
 }
@@ -61,7 +62,7 @@ impl Retries {
     }
 
     pub(crate) fn setback(&self, attempt: &FailedAttempt<'_>) -> Setback {
-        let is_mild = attempt.message.ends_with(TIMED_OUT)
+        let is_mild = attempt.code.is_empty()
             || attempt
                 .exit_code
                 .is_some_and(|code| self.lists(code) || attempt.ran_ms >= LONG_RUN_MS);

@@ -22,7 +22,10 @@ use palisade_node_config::volume_names::{self, is_workspace};
 use palisade_state::{Tx, View};
 
 pub use crate::remaining_tasks::{RemainingTask, RemainingTasks};
-use crate::{relocation::Group, volume_users::purge_deleted, volumes::delete};
+use crate::{
+    relocation::Group,
+    volumes::{delete, users::purge_deleted},
+};
 
 /// A volume that keeps a job's remaining tasks on one node.
 #[derive(Clone, Debug)]

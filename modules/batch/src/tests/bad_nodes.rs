@@ -112,7 +112,11 @@ fn a_retry_tries_each_node_before_it_returns_to_one() {
 #[test]
 fn a_retry_waits_for_another_node_only_while_one_takes_work() {
     let world = World::new(&["a", "b"]);
-    world.apply("v1", &json!({"count": 1, "resources": {"cpumem": {"cpu-request": 4}}, "placement": {"includes": ["a"]}}));
+    run(
+        &world,
+        "slow",
+        &json!({"resources": {"cpumem": {"cpu-request": 4}}, "placement": {"includes": ["a"]}}),
+    );
     world.pass(1);
     let job = run(&world, "flaky", &json!({"retries": 1, "retryDelay": "1s"}));
     world.pass(10);

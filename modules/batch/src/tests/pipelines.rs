@@ -123,7 +123,7 @@ fn a_task_on_a_lost_node_is_retried_elsewhere() {
     let id = run(&world, &[step("s", "slow", &json!({"retries": 1}))]);
     world.settle();
     world.disconnect("a", NodePhase::Lost);
-    world.pass(7);
+    world.pass(12);
     assert_eq!(
         world.lines("jobs.steps", json!({ "job": id }), &["/attempts", "/message"]),
         ["2 running on b"]
@@ -141,7 +141,7 @@ fn a_task_on_a_dead_machine_is_retried_only_after_the_grace_period() {
     world.disconnect("a", NodePhase::Lost);
     world.pass(7);
     assert_eq!(attempts(), ["1"]);
-    world.pass(8);
+    world.pass(18);
     assert_eq!(attempts(), ["2"]);
 }
 

@@ -135,7 +135,7 @@ fn a_rerun_of_a_scheduled_job_keeps_its_id_and_due_time_and_respects_overlap() {
     let paused = world.call("schedules.pause", json!({"name": "p"}));
     let first = paused["lastJob"].as_str().unwrap();
     world.disconnect("a", NodePhase::Lost);
-    world.pass(7);
+    world.pass(612);
     assert_eq!(world.result(first), "failed");
     let second = rerun(&world, first);
     let (view, nodes) = (world.bench.view(), world.bench.context.ports.nodes.get().unwrap());

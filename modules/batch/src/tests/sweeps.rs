@@ -229,13 +229,13 @@ fn slots_bind_runners_and_go_to_the_earlier_job() {
 }
 
 #[test]
-fn many_copies_without_requests_get_a_runner_for_each_cpu() {
+fn copies_without_requests_get_a_runner_for_each_cpu() {
     let world = World::with_runners(&["a", "b"]);
     for name in ["a", "b"] {
         world.bench.nodes.change(name, |node| node.facts.threads = 3);
     }
     let few = world.run_steps(&[step("t", &["slow"], json!({"count": 100}))]);
-    assert_eq!(world.copies(&few)["running"], 100);
+    assert_eq!(world.copies(&few)["running"], 6);
     let many = world.run_steps(&[step("t", &["slow"], json!({"count": 4001}))]);
     assert_eq!(world.copies(&many)["running"], 6);
 }

@@ -118,7 +118,10 @@ impl World {
             bench.node(name, 4000, 4 << 30);
             let drivers =
                 ["process", "process.v2", "docker", "docker.v2", "docker.v4", "docker.pull"];
-            bench.nodes.change(name, |node| node.facts.drivers = drivers.map(str::to_owned).into());
+            bench.nodes.change(name, |node| {
+                node.facts.drivers = drivers.map(str::to_owned).into();
+                node.facts.threads = 4;
+            });
         }
         Self {
             bench,

@@ -124,7 +124,7 @@ impl Process {
         let has_failed = self.node.is_some() && !self.is_wanted() && !self.is_interrupted;
         has_failed.then_some(FailedAttempt {
             node: &self.node_name,
-            message: &self.message,
+            code: &self.failure_code,
             exit_code: self.exit_code,
             ran_ms: self.ran_ms,
         })

@@ -124,7 +124,7 @@ impl Attempt {
         let origin = self.origin.as_ref().filter(|_| has_failed)?;
         Some(FailedAttempt {
             node: &origin.node_name,
-            message: &self.ending.message,
+            code: &self.ending.failure_code,
             exit_code: self.ending.exit_code,
             ran_ms: self.period.length_ms(),
         })

@@ -6,8 +6,6 @@ use palisade_contract::Result;
 use super::{ReconcilePlan, demand::demand, moves::anchor};
 use crate::records::{CrashedOn, InstanceRow};
 
-/// What the reason of such a move begins with.
-pub(super) const REASON: &str = "crash loop on";
 /// An instance that has crashed on so many nodes stays where it is, because the nodes are not the cause.
 const NODES_MAX: usize = 3;
 /// How soon to check again whether another node has capacity, or a healthy instance.
@@ -45,7 +43,7 @@ impl ReconcilePlan<'_> {
             if self.cluster.count_fitting(&request, 1)? == 0 {
                 continue;
             }
-            let reason = format!("{REASON} {}", place.node_name);
+            let reason = format!("crash loop on {}", place.node_name);
             if let Some(row) = self.edit(&row.id) {
                 row.moving = Some(Move { reason, ..Move::default() });
                 row.ops.crashed_on = nodes;

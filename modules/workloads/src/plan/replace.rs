@@ -362,14 +362,14 @@ impl ReconcilePlan<'_> {
         Ok(is_usable(free).then_some(free))
     }
 
-    /// The nodes that the replacement of a moving instance avoids. A drain or a user's move overrules them.
+    /// The nodes that the replacement of an instance avoids, if that leaves its node because of a crash loop.
     fn nodes_left_by(&self, old: Option<&InstanceId>) -> Vec<CrashedOn> {
-        let is_for_crashes = |row: &&InstanceRow| {
-            row.moving
-                .as_ref()
-                .is_some_and(|request| request.reason.starts_with(super::crash_loops::REASON))
+        let is_leaving = |row: &&InstanceRow| {
+            let last = row.ops.crashed_on.last().map(|last| &last.node);
+            last == row.place.as_ref().map(|place| &place.node_name)
+                && row.moving.as_ref().is_some_and(|request| request.to.is_none())
         };
-        let old = old.and_then(|id| self.rows.get(id)).filter(is_for_crashes);
+        let old = old.and_then(|id| self.rows.get(id)).filter(is_leaving);
         old.map(|row| row.ops.crashed_on.clone()).unwrap_or_default()
     }
 
