@@ -124,7 +124,7 @@ impl Directories {
             let now = self.run(&format!("-o json {kind} ls")).json();
             lost.extend(differences(&before, &now, &kind));
         }
-        assert!(lost.is_empty(), "{lost:#?}");
+        assert!(lost.is_empty(), "{lost:#?}\n{}", self.run("job ls").stdout);
     }
 
     /// The id of this pipeline's job.

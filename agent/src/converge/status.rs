@@ -182,7 +182,7 @@ pub fn phase(
     if let Some(problem) = problem.filter(|_| up || (spec.is_none() && !runs)) {
         let phase = match instance.process {
             Process::Running { .. } => running(health, settled).0,
-            _ if spec.is_some_and(|spec| reruns_after_reboot(spec, seen)) => InstancePhase::Pending,
+            _ if spec.is_some_and(|spec| runs_again(spec, seen)) => InstancePhase::Pending,
             _ => InstancePhase::Failed,
         };
         return (phase, problem.code.clone(), problem.message.clone());
@@ -199,7 +199,7 @@ pub fn phase(
         (_, None) => plain(InstancePhase::Stopping),
         // `JOB-5`: the control plane would take a stop for a failed attempt, and repeat the task.
         (Process::Ended(end), Some(spec))
-            if !up && end.success() && instance.stop_asked.is_none() && is_task(spec) =>
+            if !up && is_success_of_task(spec, end) && instance.stop_asked.is_none() =>
         {
             plain(InstancePhase::Exited)
         }
@@ -210,17 +210,23 @@ pub fn phase(
     }
 }
 
-/// Whether an instance that is otherwise never restarted is to run again, because a reboot ended it. It must not be
-/// reported as failed meanwhile: the control plane would take that for its end, and start a retry beside it (`JOB-5`).
-fn reruns_after_reboot(spec: &InstanceSpec, seen: &Seen) -> bool {
+/// Whether an instance that is otherwise never restarted is to run again, because a reboot or a stop of its node ended
+/// it. It must not be reported as failed meanwhile: the control plane would take that for its end (`JOB-5`).
+fn runs_again(spec: &InstanceSpec, seen: &Seen) -> bool {
     let Some(instance) = &seen.instance else { return false };
-    let last_end = match &instance.process {
-        Process::Ended(end) => Some(end),
-        _ => seen.track.details.previous_end.as_ref(),
+    let (last_end, was_stopped) = match &instance.process {
+        Process::Ended(end) => (Some(end), instance.stop_asked.is_some()),
+        _ => (seen.track.details.previous_end.as_ref(), true),
     };
-    last_end.is_some_and(|end| end.cause == Cause::Rebooted)
+    let continues = was_stopped && is_task(spec) && !super::runs_once(spec);
+    last_end.is_some_and(|end| end.cause == Cause::Rebooted || continues)
         && !awaits_first_run(spec, seen)
         && Policy::after(spec, instance.restarts).mode == RestartMode::Never
+}
+
+/// A shell can exit with 0 after the kernel has killed a part of its pipeline, and its result is then wrong.
+fn is_success_of_task(spec: &InstanceSpec, end: &End) -> bool {
+    is_task(spec) && end.success() && !end.out_of_memory
 }
 
 /// The phase of an instance whose last observation cannot be relied on (`SAFE-8`, `CONV-3`).
@@ -281,6 +287,9 @@ fn ended(
     match (again, end.success()) {
         (true, _) if seen.track.crash_loop => (InstancePhase::CrashLoop, code, message),
         (true, true) => (InstancePhase::Pending, String::new(), message),
+        (false, true) if end.out_of_memory && is_task(spec) => {
+            (InstancePhase::Failed, code, message)
+        }
         (false, true) if end.out_of_memory => (InstancePhase::Exited, code, message),
         (false, true) => (InstancePhase::Exited, String::new(), String::new()),
         (_, false) => (InstancePhase::Failed, code, message),

@@ -261,6 +261,30 @@ fn a_task_that_waits_to_start_after_a_reboot_is_not_reported_as_ended() {
     }
 }
 
+fn task() -> InstanceSpec {
+    let mut spec = wanted("a");
+    spec.restart.as_mut().unwrap().set_mode(RestartMode::Never);
+    spec.labels.insert(palisade_node_config::instance::TASK_LABEL.to_owned(), "true".to_owned());
+    spec
+}
+
+/// `JOB-5`
+#[test]
+fn a_task_that_waits_to_start_after_its_node_was_stopped_is_not_reported_as_ended() {
+    let stop_asked = Some(StopAsked { grace: at(5000) });
+    let mut seen = seen(Instance { stop_asked, ..instance("a", exited(143)) });
+    seen.track.problem = Some(Problem::new("SECRET_AWAITED", "no replica"));
+    assert_eq!(phase(Some(&task()), &seen, None, at(0)).0, InstancePhase::Pending);
+}
+
+#[test]
+fn a_task_has_failed_if_the_kernel_killed_a_child_of_it() {
+    let Process::Ended(end) = exited(0) else { unreachable!() };
+    let seen = seen(instance("a", Process::Ended(End { out_of_memory: true, ..end })));
+    let (phase, code, _) = phase(Some(&task()), &seen, None, at(0));
+    assert_eq!((phase, code.as_str()), (InstancePhase::Failed, "OUT_OF_MEMORY"));
+}
+
 #[test]
 fn back_off_doubles_and_becomes_a_crash_loop_that_is_visible() {
     let spec = node(vec![wanted("a")]);

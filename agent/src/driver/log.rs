@@ -9,7 +9,7 @@
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Read, Seek, SeekFrom, Write},
-    os::unix::fs::{MetadataExt, OpenOptionsExt},
+    os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
@@ -151,7 +151,8 @@ impl Writer {
 
     fn open(&mut self) -> io::Result<File> {
         let mut options = OpenOptions::new();
-        let file = options.create(true).read(true).append(true).mode(0o640).open(&self.path)?;
+        let mut file = options.create(true).read(true).append(true).mode(0o640).open(&self.path)?;
+        end_last_line(&mut file)?;
         (self.size, self.sequence) = (file.metadata()?.len(), sequence(&file)?);
         self.keep(&file);
         Ok(file)
@@ -203,6 +204,15 @@ impl Writer {
         }
         Ok(())
     }
+}
+
+/// A power cut can leave a part of a record, or zeros, which would swallow the next record.
+fn end_last_line(file: &mut File) -> io::Result<()> {
+    let mut last = *b"\n";
+    if let Some(at) = file.metadata()?.len().checked_sub(1) {
+        file.read_exact_at(&mut last, at)?;
+    }
+    if &last == b"\n" { Ok(()) } else { file.write_all(b"\n") }
 }
 
 /// The files of the log at `path`, oldest first.
@@ -480,6 +490,15 @@ mod tests {
             text.push_str(&String::from_utf8_lossy(&chunk.data));
         }
         text
+    }
+
+    #[test]
+    fn what_a_power_cut_has_left_does_not_swallow_the_next_line() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        fs::write(&path, b"1 o F one\n\0\0\0").unwrap();
+        Writer::new(path.clone(), 1 << 20, 3).write(2, false, b"two\n");
+        assert_eq!(all(&mut Reader::open(path, 0).unwrap()), "one\ntwo\n");
     }
 
     #[test]

@@ -45,7 +45,7 @@ impl TaskConfig {
 
 impl Ended {
     pub(crate) fn is_success(&self) -> bool {
-        self.clone().end().success()
+        self.clone().end().success() && !self.out_of_memory
     }
 
     /// Turns a success into a failure if its files are not on the disk. A failure keeps its own cause.

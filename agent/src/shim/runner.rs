@@ -217,7 +217,7 @@ impl<'a> Runner<'a> {
         let kills_before = std::mem::replace(&mut self.oom_kills, self.run.state.oom_kills());
         if is_late {
             Outcome::TimedOut(code)
-        } else if code != 0 && self.oom_kills > kills_before {
+        } else if self.oom_kills > kills_before {
             Outcome::OutOfMemory(code)
         } else {
             plain

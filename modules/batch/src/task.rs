@@ -238,6 +238,7 @@ impl Task {
     }
 
     fn supervise(&self, step: &mut Step<'_>, tx: &mut Tx, process: &Process) -> Result<()> {
+        step.say(process.describe());
         if process.phase == Phase::Placing {
             step.show_waiting();
             if step.attempts() > 1 {
@@ -245,7 +246,6 @@ impl Task {
                 step.review_avoided_nodes(tx, process, &demand, &self.retry_rule())?;
             }
         }
-        step.say(process.describe());
         let limit = self.timeout.as_ref().zip(process.assigned_ms);
         let fits_nowhere = process.phase == Phase::Placing && !process.message.is_empty();
         if step.cancelling {

@@ -9,6 +9,7 @@
 pub mod api;
 mod approve;
 mod attach;
+mod failing_nodes;
 mod history;
 mod host;
 mod listing;
@@ -140,7 +141,7 @@ impl Module for JobsModule {
     }
 
     fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
-        let findings = [process::waiting::finding(cx, view)?, sweep::finding(cx, view)?];
+        let findings = [process::waiting::finding(cx, view)?, failing_nodes::finding(cx, view)?];
         Ok(findings.into_iter().flatten().collect())
     }
 

@@ -73,7 +73,10 @@ pub(super) fn summary(sweep: &SweepRecord) -> Vec<String> {
         }
         lines.push(format!("  {}: {why}", human::count(copies, "copy", "copies")));
     }
-    lines.extend(sweep.failing_nodes.iter().map(|node| format!("  {}", shown(&node.to_string()))));
+    for failing in &sweep.failing_nodes {
+        let line = format!("{failing}; `palisade node cordon {}` keeps work off it", failing.node);
+        lines.push(format!("  {}", shown(&line)));
+    }
     lines
 }
 
@@ -114,7 +117,7 @@ mod tests {
         assert_eq!(lines[1], "  failed indexes: 1, 5-7, 9 and 95 more");
         assert_eq!(lines[2], "  99 copies: exited with code 1");
         assert!(lines[3].starts_with("  1 copy: timed") && !lines[3].contains('\n'));
-        assert_eq!(lines[4], "  99 attempts failed on node n3, and 0 succeeded");
+        assert!(lines[4].starts_with("  99 attempts failed on node n3, and 0 succeeded;"));
 
         let sweep = json!({"step": "t", "copies": {"total": 2, "done": 2}});
         assert_eq!(summary(&crate::samples::sample(sweep)), ["t: 2 of 2 copies done"]);

@@ -45,6 +45,22 @@ fn a_bad_node_fails_few_copies_and_is_named() {
 }
 
 #[test]
+fn doctor_names_a_node_that_fails_separate_jobs() {
+    let world = with_bad_node(World::new, "false");
+    let findings = || {
+        let module = palisade_jobs::JobsModule::default();
+        module.self_check(&world.bench.context, &world.bench.view()).unwrap()
+    };
+    for _ in 0..3 {
+        run(&world, "true", &json!({"placement": {"includes": ["b"]}}));
+    }
+    assert!(findings().is_empty(), "the program may be at fault");
+
+    run(&world, "true", &json!({"placement": {"includes": ["a"]}}));
+    assert!(findings()[0].message.contains("3 attempts failed on node b"));
+}
+
+#[test]
 fn one_retry_outlasts_a_bad_node_and_a_missing_program_needs_none() {
     for world in [World::with_runners, World::new] {
         for (program, retries) in [("false", 1), ("missing", 0)] {
@@ -120,7 +136,11 @@ fn a_retry_waits_for_another_node_only_while_one_takes_work() {
     world.pass(1);
     let job = run(&world, "flaky", &json!({"retries": 1, "retryDelay": "1s"}));
     world.pass(10);
-    assert_eq!(world.job(&job)["finishedAt"], Value::Null);
+    let step = first_step(&world, &job);
+    assert!(
+        step["message"].as_str().unwrap().ends_with("it avoids b, where it has failed"),
+        "{step}"
+    );
 
     world.bench.nodes.change("a", |node| node.schedulable = false);
     world.pass(35);

@@ -6,15 +6,16 @@
 use std::collections::BTreeMap;
 
 use palisade_capacity::service::{Pools, Rules};
-use palisade_contract::{Context, Result, ports::Demand};
+use palisade_contract::{Context, NodeId, Result, ports::Demand};
 use palisade_scheduler::placement::rules::Affinity;
 use palisade_state::{Tx, View};
 use serde_json::json;
 
-use super::{PROCESSES, Process, get};
+use super::{KEPT, PROCESSES, Process, get};
 use crate::{
     Retries, Step,
     retries::{FailedAttempt, START_NODES_MAX, Setback},
+    sweep::{FailingNode, STREAK_MIN},
 };
 
 /// How often a request that avoids nodes checks that it still has another.
@@ -131,6 +132,31 @@ impl Process {
     }
 }
 
+/// The nodes on which single tasks of one kind have only failed, while they succeed on another. Each comes with the id
+/// of its latest job. It judges by the ended processes that the nodes still have.
+pub(crate) fn failing_nodes(view: &View, nodes: &[NodeId]) -> Result<Vec<(String, FailingNode)>> {
+    let mut kinds = BTreeMap::<_, BTreeMap<String, (String, FailingNode)>>::new();
+    for node in nodes {
+        for (_, row) in PROCESSES.by_index(view, KEPT, node.as_str())? {
+            let process = row.value;
+            let has_succeeded = process.has_succeeded();
+            if process.runner.is_some() || (!has_succeeded && process.failure_code.is_empty()) {
+                continue;
+            }
+            let Process { tenant, spec, node_name, step, .. } = process;
+            let kind = kinds.entry((tenant, spec.name, spec.command.first().cloned())).or_default();
+            let empty = FailingNode { node: node_name.clone(), failed: 0, succeeded: 0 };
+            let (job, counts) = kind.entry(node_name).or_insert((String::new(), empty));
+            *job = step.job;
+            counts.succeeded += u32::from(has_succeeded);
+            counts.failed += u32::from(!has_succeeded);
+        }
+    }
+    kinds.retain(|_, nodes| nodes.values().any(|(_, counts)| counts.succeeded > 0));
+    let all = kinds.into_values().flat_map(BTreeMap::into_values);
+    Ok(all.filter(|(_, counts)| counts.succeeded == 0 && counts.failed >= STREAK_MIN).collect())
+}
+
 /// `demand` is what the step's task asks for when it avoids nothing.
 #[expect(clippy::missing_errors_doc, reason = "each fails if a record cannot be read or written")]
 impl Step<'_> {
@@ -172,6 +198,8 @@ impl Step<'_> {
         self.avoid_failed_nodes(tx.view(), demand, retries)?;
         if !self.avoided.excluded.is_empty() {
             self.poll_within(REVIEW_MS);
+            let nodes = self.avoided.excluded.join(", ");
+            self.say(format!("{}; it avoids {nodes}, where it has failed", waiting.describe()));
         }
         // The view may lack what this transaction has done to it.
         let Some(process) = tx.get(&PROCESSES, &waiting.id().key())? else { return Ok(()) };

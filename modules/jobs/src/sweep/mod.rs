@@ -11,7 +11,6 @@ mod attempts;
 mod backlog;
 pub(crate) mod copies;
 mod counts;
-mod doctor;
 mod grants;
 pub(crate) mod logs;
 mod nodes;
@@ -27,8 +26,8 @@ use palisade_state::{Table, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::doctor::finding;
 pub use self::nodes::FailingNode;
+pub(crate) use self::nodes::{STREAK_MIN, paused_nodes};
 use self::{backlog::Backlog, counts::RunnerCounts, nodes::NodeRecords};
 use crate::{
     Jobs, Retries, StepCounts,

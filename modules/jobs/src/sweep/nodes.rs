@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use palisade_contract::InstanceId;
+use palisade_contract::{InstanceId, Result};
+use palisade_state::View;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::records::is_default;
 
 /// After so many failures in a row, a node is paused if another does better.
-const STREAK_MIN: u32 = 3;
+pub(crate) const STREAK_MIN: u32 = 3;
 const PAUSE_MS_FIRST: u64 = 2000;
 const PAUSE_MS_MAX: u64 = 60_000;
 /// The most nodes that have a record, which bounds the sweep's row.
@@ -32,6 +33,16 @@ impl std::fmt::Display for FailingNode {
         let Self { node, failed, succeeded } = self;
         write!(f, "{failed} attempts failed on node {node}, and {succeeded} succeeded")
     }
+}
+
+/// The nodes that sweeps have paused, each with the id of the job.
+pub(crate) fn paused_nodes(view: &View) -> Result<Vec<(String, FailingNode)>> {
+    let mut found = Vec::new();
+    for (key, sweep) in super::SWEEPS.all(view)? {
+        let job = key.split('/').next().unwrap_or_default();
+        found.extend(sweep.value.nodes.failing().into_iter().map(|node| (job.to_owned(), node)));
+    }
+    Ok(found)
 }
 
 /// The time in which a node gets no copy. A single copy, the *probe*, follows it.
