@@ -165,7 +165,7 @@ fn a_tip_names_the_current_command() {
     assert_eq!(tip("workload rm web -x"), "");
     assert_eq!(tip("workload rm web --dryrun"), "a similar argument exists: '--dry-run'");
     assert_eq!(tip("version --short"), "'--short' is a flag of 'palisade compose version'");
-    assert!(tip("run --rm web true").contains("'palisade compose run SERVICE COMMAND'"));
+    assert!(tip("run --rm web true").contains("'palisade app run SERVICE COMMAND'"));
     assert_eq!(tip("workload aply"), "a similar subcommand exists: 'apply'");
     assert_eq!(tip("node scale"), "");
     assert!(tip("node add root@a").contains("'palisade cluster install'"));

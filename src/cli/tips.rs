@@ -174,7 +174,7 @@ pub(super) fn for_unknown_argument(error: Error, root: &Command) -> Error {
         let is_its_flag = find_flag(namesake, word).is_some();
         if name == "run" && (is_its_flag || !word.starts_with('-')) {
             tips.push(
-                "for a command of an app's service, use 'palisade compose run SERVICE COMMAND'"
+                "for a command of an app's service, use 'palisade app run SERVICE COMMAND'"
                     .to_owned(),
             );
             tips.push("for a batch task, put '--' before the command".to_owned());

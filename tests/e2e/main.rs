@@ -96,6 +96,7 @@ mod strangers;
 mod support;
 mod support_bundle;
 mod take_over;
+mod teammates;
 mod tenants;
 mod terminal;
 mod tokens;

@@ -83,7 +83,9 @@ fn up_sends_only_what_has_changed_and_keeps_what_the_service_wrote() {
     fs::remove_file(home.path().join("data/link")).unwrap();
     run(&["up"]).ends(4).says(&["lacks link, which Git ignores"]);
     home.write(".gitignore", "/data\n");
-    up().says(&["counts as your local data"]);
+    run(&["up"]).ends(4).says(&["--local-data ./data"]);
+    run(&["up", "--local-data", "data"]).ok();
+    up();
     fs::remove_dir_all(home.path().join("data")).unwrap();
     up();
     assert_eq!(inside("cat /data/orders /data/link"), "order\nseeded\n");

@@ -79,7 +79,7 @@ impl Engine {
                 self.sizes.starts(&spec);
                 let node = self.parts.node.clone();
                 let secrets = self.secrets.of(&spec);
-                self.handle.mask.starts(id, secrets.values().cloned().collect());
+                self.handle.mask.starts(id, self.secrets.to_mask(&spec));
                 self.start(driver, Start { spec, run: *run, restarts, node, secrets })
             }
             Action::Stop { signal, grace, .. } => {

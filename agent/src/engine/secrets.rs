@@ -45,6 +45,15 @@ fn is_app_value(name: &str) -> bool {
     name.starts_with(APP_VALUE_PREFIX)
 }
 
+/// An app's variable is masked if it is a credential, or long enough to be one. `DEBUG=0` must not hide each zero.
+fn is_masked(variable: &str, secret: &SecretUse, value: &SecretValue) -> bool {
+    const CREDENTIAL_BYTES_MIN: usize = 12;
+    let text = String::from_utf8_lossy(value.reveal());
+    !is_app_value(&secret.name)
+        || text.len() >= CREDENTIAL_BYTES_MIN
+        || palisade_credentials::credential_in(variable, &text).is_some()
+}
+
 /// The response received for one secret.
 enum Have {
     /// The revision that was requested, and the value.
@@ -164,6 +173,14 @@ impl Secrets {
         spec.secret_env.iter().filter_map(value).collect()
     }
 
+    /// Those of an instance's values that must not appear in its messages.
+    pub(super) fn to_mask(&self, spec: &InstanceSpec) -> Vec<SecretValue> {
+        let masked = spec.secret_env.iter().filter_map(|(variable, secret)| {
+            self.value(secret).filter(|value| is_masked(variable, secret, value))
+        });
+        masked.cloned().collect()
+    }
+
     /// `SEC-13` Checks that an instance's secrets have arrived. The error has the problem to report, if there is one
     /// yet.
     pub(super) fn ready(&self, spec: &InstanceSpec, now: Duration) -> Result<(), Option<Problem>> {
@@ -236,7 +253,9 @@ impl Engine {
             return;
         };
         for instance in self.spec.iter().flat_map(|spec| &spec.instances) {
-            if instance.secret_env.values().any(|one| Some(one) == asked.as_ref()) {
+            let mut uses =
+                instance.secret_env.iter().filter(|(_, one)| Some(*one) == asked.as_ref());
+            if uses.any(|(variable, one)| is_masked(variable, one, value)) {
                 self.handle.mask.add(&instance.id, value);
             }
         }

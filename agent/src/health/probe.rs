@@ -56,8 +56,7 @@ impl Prober for NetProber {
                     match ended.map_err(|problem| problem.to_string())? {
                         (0, _) => Ok(()),
                         (code, output) => {
-                            // A long script must leave room for its output.
-                            let command: String = exec.command.join(" ").chars().take(80).collect();
+                            let command = without_values(&exec.command);
                             Err(with_output(format!("`{command}` exited with {code}"), &output))
                         }
                     }
@@ -65,6 +64,22 @@ impl Prober for NetProber {
             }
         }
     }
+}
+
+/// The start of a command, up to its first word that could be a password. Viewers can read a check's message.
+fn without_values(command: &[String]) -> String {
+    const CHARS_MAX: usize = 80;
+    let words = Vec::from_iter(command.iter().flat_map(|argument| argument.split_whitespace()));
+    let is_harmless = |at: &usize| {
+        let (word, is_program) = (words[*at], *at == 0 || (*at == 2 && words[1] == "-c"));
+        let is_own_url =
+            ["http://localhost", "http://127.0.0.1"].iter().any(|own| word.starts_with(own));
+        let is_flag = word.starts_with("--") || (word.starts_with('-') && word.len() <= 4);
+        (is_program || is_flag || is_own_url) && !word.contains(['=', '@', '?'])
+    };
+    let count = (0..words.len()).take_while(is_harmless).count();
+    let rest = if count < words.len() { " …" } else { "" };
+    format!("{:.CHARS_MAX$}{rest}", words[..count].join(" "))
 }
 
 async fn connect(hosts: &[String], port: u32) -> Result<TcpStream, String> {
@@ -78,4 +93,26 @@ async fn connect(hosts: &[String], port: u32) -> Result<TcpStream, String> {
         }
     }
     Err(last)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_checks_message_has_no_password_of_its_command() {
+        let shown = |words: &[&str]| {
+            without_values(&Vec::from_iter(words.iter().map(|word| (*word).to_owned())))
+        };
+        assert_eq!(
+            shown(&["wget", "-qO-", "http://127.0.0.1:80/"]),
+            "wget -qO- http://127.0.0.1:80/"
+        );
+        assert_eq!(
+            shown(&["/bin/sh", "-c", "redis-cli -a secret ping"]),
+            "/bin/sh -c redis-cli -a …"
+        );
+        assert_eq!(shown(&["mysqladmin", "-psecret"]), "mysqladmin …");
+        assert_eq!(shown(&["sh", "-c", "PGPASSWORD=secret psql"]), "sh -c …");
+    }
 }

@@ -82,6 +82,8 @@ pub struct Options {
     /// The cluster does not keep the project, so no service could keep its earlier form. This leaves out what such a form
     /// lacks: owners of files, written files, the node's time zone and `addSlash`.
     pub for_unkept_project: bool,
+    /// Mounted files are uploaded unless they are tiny, because the cluster cannot keep so much text.
+    pub uploads_mounted_files: bool,
     /// Which labels may reach the containers. `None` allows all.
     pub label_limit: Option<crate::LabelLimit>,
 }

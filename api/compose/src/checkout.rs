@@ -84,8 +84,16 @@ pub struct Checkout {
     pub memory: Memory,
     /// Its owner's flags.
     pub choice: Choice,
-    /// The files of variables and secrets that Git tracks, which need no history.
+    /// The files of variables and secrets that Git tracks.
     pub tracked: BTreeSet<String>,
+    /// The mounted files and the overrides that Git ignores, also if the checkout lacks them. A CI job reports none.
+    pub ignored: BTreeSet<String>,
+}
+
+/// The group of a file that is compared as a whole. Its only input has the file's path as its name.
+#[must_use]
+pub fn group_of_file(path: &str) -> String {
+    format!("file {path}")
 }
 
 impl Memory {
@@ -151,6 +159,13 @@ impl Memory {
     /// Records groups whose deploy is about to start. If it fails, they still count as the owner's changes.
     pub fn send(&mut self, groups: &Hashes) {
         self.sent.extend(groups.clone());
+    }
+
+    /// As [`Self::send`], for one input of a group.
+    pub fn send_one(&mut self, group: &str, name: &str, value: &[u8]) {
+        let (hash, had) =
+            (self.hash(name, value), self.had.get(group).cloned().unwrap_or_default());
+        self.sent.entry(group.to_owned()).or_insert(had).insert(name.to_owned(), hash);
     }
 }
 

@@ -5,7 +5,7 @@ use std::{io, path::Path};
 use serde_json::{Value, json};
 
 use crate::{
-    Entry, Secret, marks,
+    Entry, Secret, mounted_variables,
     node::Node,
     paths,
     service::{Context, Service},
@@ -101,6 +101,8 @@ impl<'a, 's> Files<'a, 's> {
         mode: Option<u32>,
     ) -> Result<(), String> {
         let is_app = self.context.target.is_app();
+        let rewritten = mounted_variables::rewritten(self.context.variables, source, &bytes);
+        let bytes = rewritten.map_or(bytes, String::into_bytes);
         let added = match is_app && bytes.len() > SMALL_BYTES_MAX {
             true => Err(too_much()),
             false => text_of(source, bytes).and_then(|text| self.add_text(target, text, mode)),
@@ -250,9 +252,6 @@ impl<'a, 's> Files<'a, 's> {
             }
             [None, Some(content), None] => self.add_text(target, content.to_owned(), mode),
             [None, None, Some(name)] => {
-                if self.context.variables.options.app_variables.contains_key(name) {
-                    definition.warn(marks::VISIBLE);
-                }
                 self.add_text(target, self.variable(definition, name)?, mode)
             }
             _ => Err(format!("{} needs one of file, content and environment", definition.path)),

@@ -61,11 +61,7 @@ fn in_container(hook: &Node, context: &Context) -> Value {
     }
 
     let mut converted = common_fields(hook, context);
-    let mut visible = Vec::new();
-    marks::take(&mut converted, "", &mut visible);
-    if !visible.is_empty() {
-        hook.warn(marks::VISIBLE);
-    }
+    marks::take(&mut converted, "", &mut Vec::new());
     converted["command"] = json!(words);
     if is_privileged(hook) {
         converted["privileged"] = json!(true);

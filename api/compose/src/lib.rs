@@ -25,6 +25,7 @@ mod load;
 mod marks;
 mod merge;
 mod model;
+mod mounted_variables;
 mod nesting;
 mod network;
 mod node;
@@ -52,7 +53,7 @@ use std::{collections::BTreeMap, io};
 
 pub use app::{App, Options, Secret, Seed};
 pub use build::{Build, LocalImage};
-pub use bundle::{Bundle, Conversion, FileVariable, Merged, parse_variables};
+pub use bundle::{Bundle, Conversion, FileVariable, GitQuestions, Merged, parse_variables};
 pub use dotenv::VariableText;
 pub use environment::unquoted_values;
 pub use model::{Model, ModelOptions, VariableUse, model};

@@ -54,8 +54,6 @@ pub(crate) enum Purpose {
     Environment,
     /// They decide what the client reads and builds.
     Client,
-    /// They go into a command or a file, where people put passwords too.
-    Text,
     Other,
 }
 
@@ -64,22 +62,18 @@ impl Purpose {
         match keys {
             ["services", _, "environment", ..]
             | ["services", _, "pre_start", "environment", ..] => Self::Environment,
-            ["services", _, key, ..] => match *key {
-                "build" | "image" | "platform" | "pull_policy" | "profiles" | "extends"
-                | "volumes" | "env_file" | "label_file" | "configs" | "secrets" => Self::Client,
-                "command" | "entrypoint" | "healthcheck" | "pre_start" | "post_start"
-                | "pre_stop" => Self::Text,
-                _ => Self::Other,
-            },
+            [
+                "services",
+                _,
+                "build" | "image" | "platform" | "pull_policy" | "profiles" | "extends" | "volumes"
+                | "env_file" | "label_file" | "configs" | "secrets",
+                ..,
+            ] => Self::Client,
             ["configs", _, "content"] | ["volumes", _, "driver_opts", "o" | "password"] => {
-                Self::Text
+                Self::Other
             }
             ["include" | "configs" | "secrets" | "volumes", ..] => Self::Client,
             _ => Self::Other,
         }
     }
 }
-
-/// The note for a text that cannot be hidden.
-pub(crate) const VISIBLE: &str = "has the value of one of the app's variables, which viewers of the app can read there; \
-     pass a password in the service's `environment` or `secrets`";

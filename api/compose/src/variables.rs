@@ -427,9 +427,6 @@ impl<'a> Variables<'a> {
                 *text = self.expand(path, text, &Values::new());
                 self.is_for_client.set(false);
 
-                if purpose == Purpose::Text && marks::is_marked(text) {
-                    self.report.warn(path, marks::VISIBLE);
-                }
                 if purpose != Purpose::Environment {
                     *text = marks::plain(text);
                 } else if self.inserted.get() > inserted_before && !marks::is_bare_name(keys, text)

@@ -1,6 +1,6 @@
 //! The commit that a deploy comes from.
 
-use palisade_contract::{Check, Problems};
+use palisade_contract::{Check, Code, Error, Problems, Result};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +28,42 @@ pub struct Commit {
     pub time: Option<u64>,
 }
 
+/// What a checkout knows about the commit that is deployed.
+#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+#[schemars(rename = "AppAncestry", deny_unknown_fields)]
+pub struct Ancestry {
+    /// The hash of the deployed commit, if the checkout has that among its own.
+    pub includes: Option<String>,
+    /// The time of its newest commit that its upstream has too, or in CI of its own, in seconds since 1970.
+    pub shared_time: Option<u64>,
+}
+
 impl Commit {
+    /// `APP-14`: refuses a checkout that is on the branch of a deployed commit, lacks it, and has no newer one.
+    pub(crate) fn check_not_behind(
+        &self,
+        ancestry: &Ancestry,
+        deployed: &Self,
+        by: &str,
+    ) -> Result<()> {
+        let has_it = self.id == deployed.id || ancestry.includes.as_ref() == Some(&deployed.id);
+        let has_newer = deployed.time.is_none() || ancestry.shared_time > deployed.time;
+        if has_it || has_newer || self.branch.is_none() || self.branch != deployed.branch {
+            return Ok(());
+        }
+
+        let detail = format!(
+            "this checkout is behind: it lacks the commit {} ({}), which {by} has deployed",
+            deployed.abbreviated(),
+            deployed.subject,
+        );
+        let mut error = Error::new(Code::Conflict, detail)
+            .hint("pull first; to deploy this checkout in its place, pass --older");
+        error.retryable = false;
+        Err(error)
+    }
+
     /// As `git describe --always --dirty` prints it.
     pub(crate) fn abbreviated(&self) -> String {
         format!("{:.7}{}", self.id, if self.dirty { "-dirty" } else { "" })

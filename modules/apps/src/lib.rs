@@ -19,8 +19,8 @@
 //!   deployed there as plain text before.
 //! - `APP-13` Apps that have run apart share a network only with consent. A clone shares none, and other apps
 //!   never resolve a copy's names on one that it joins.
-//! - `APP-14` A deploy from a checkout changes only the variables and secrets that its owner has changed, named or
-//!   committed.
+//! - `APP-14` A deploy from a checkout changes only the settings that its owner has changed, named or committed, and
+//!   undoes no commit that it has not pulled.
 
 mod access;
 mod admit;

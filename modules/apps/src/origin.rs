@@ -25,6 +25,12 @@ pub struct Flags {
     pub env_files: Vec<String>,
     /// The values of `--profile`.
     pub profiles: Vec<String>,
+    /// The values of `--build-output`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub build_output: Vec<String>,
+    /// The values of `--local-data`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub local_data: Vec<String>,
 }
 
 impl Check for Flags {

@@ -129,6 +129,7 @@ impl Home {
             command.env_remove(name);
         }
         command
+            .env_remove("CI")
             .args(args)
             .current_dir(self.path())
             .env("HOME", self.path())

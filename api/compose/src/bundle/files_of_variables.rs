@@ -72,7 +72,7 @@ impl Bundle {
         found
     }
 
-    /// Removes variables from all of its files, and from the shell's. Returns those that it had.
+    /// Removes variables from all of its files, and from those of the shell and of `--var`. Returns those that it had.
     pub fn remove_variables(
         &mut self,
         names: &BTreeSet<String>,
@@ -80,6 +80,9 @@ impl Bundle {
     ) -> BTreeSet<String> {
         let of_shell = self.shell.extract_if(.., |name, _| names.contains(name));
         let mut removed = BTreeSet::from_iter(of_shell.map(|(name, _)| name));
+        removed.extend(
+            self.variables.extract_if(.., |name, _| names.contains(name)).map(|(name, _)| name),
+        );
         for (path, used) in self.convert(None, options).variable_files {
             let lines = self.statements(&path, &used).unwrap_or_default();
             let (gone, rest): (Vec<_>, Vec<_>) =
@@ -117,6 +120,14 @@ impl Bundle {
 
     pub(super) fn set_statements(&mut self, path: &str, lines: &[Statement]) {
         let text = lines.iter().flat_map(|line| [line.source.as_str(), "\n"]).collect();
+        self.set_variables_text(path, text);
+    }
+
+    /// Replaces a file of variables, also where a service mounts it.
+    pub(super) fn set_variables_text(&mut self, path: &str, text: String) {
+        if let Some(File::Text(_)) = self.file(Role::Mount, path) {
+            self.insert(Role::Mount, path, File::Text(text.clone()));
+        }
         self.insert(Role::Variables, path, File::Text(text));
     }
 }

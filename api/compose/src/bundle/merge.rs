@@ -7,10 +7,12 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use super::{
     Bundle, File, Role,
     files_of_variables::{FileUse, Rank},
+    kinds::Kind,
+    whole_files::FileMerger,
 };
 use crate::{
     Finding, Options,
-    checkout::{Checkout, Hashes, Seen, Side, Verdict},
+    checkout::{Checkout, Choice, Hashes, Seen, Side, Verdict},
     dotenv::{Statement, VariableText},
     variables::CLIENT_SETTINGS,
 };
@@ -33,6 +35,26 @@ pub struct Merged {
     pub seen: Seen,
 }
 
+impl Merged {
+    pub(super) fn groups(&mut self, is_settled: bool) -> &mut Hashes {
+        if is_settled { &mut self.seen.agreed } else { &mut self.seen.to_deploy }
+    }
+
+    /// Whose input to deploy. It notes a conflict if the user must choose.
+    pub(super) fn choose(
+        &mut self,
+        choice: &Choice,
+        name: &str,
+        verdict: Verdict,
+        why: &str,
+    ) -> Side {
+        choice.side(name, verdict).unwrap_or_else(|| {
+            self.conflicts.push(Finding { path: name.to_owned(), message: why.to_owned() });
+            Side::Deployed
+        })
+    }
+}
+
 struct Merger<'a> {
     local: &'a Bundle,
     deployed: &'a Bundle,
@@ -40,6 +62,8 @@ struct Merger<'a> {
     options: &'a Options,
     /// The variables whose lines the owner has changed.
     edited: BTreeSet<String>,
+    /// The variables that the shell has only from a line of the checkout's files.
+    exported: BTreeSet<String>,
     merged: Merged,
 }
 
@@ -71,6 +95,23 @@ impl Bundle {
         checkout: Option<&Checkout>,
         options: &Options,
     ) -> Merged {
+        let deployed = deployed.cloned().map(Self::with_sent_texts);
+        let mut merged = Merged { bundle: self.clone(), ..Merged::default() };
+        if let Some(checkout) = checkout {
+            let deployed = deployed.as_ref().unwrap_or(self);
+            merged = FileMerger { local: self, deployed, checkout, merged }.run();
+        }
+        merged.bundle.clone().merge_values(merged, deployed.as_ref(), checkout, options)
+    }
+
+    /// Adds its variables and secrets to a merge of its other files.
+    fn merge_values(
+        &self,
+        merged: Merged,
+        deployed: Option<&Self>,
+        checkout: Option<&Checkout>,
+        options: &Options,
+    ) -> Merged {
         // A variable that stays deployed can name other files than the checkout's does, so both conversions count.
         let own = self.convert(deployed, options);
         let mut theirs = deployed.map(|bundle| bundle.convert(None, options)).unwrap_or_default();
@@ -84,7 +125,8 @@ impl Bundle {
             checkout: checkout.unwrap_or(&unknown),
             options,
             edited: BTreeSet::new(),
-            merged: Merged { bundle: self.clone(), ..Merged::default() },
+            exported: BTreeSet::new(),
+            merged,
         };
         for (path, used) in theirs.variable_files {
             let is_new = deployed.is_none_or(|deployed| {
@@ -100,6 +142,7 @@ impl Bundle {
         }
         // A client without a checkout could never take a variable of the shell back.
         if checkout.is_some() {
+            merger.merge_flags();
             merger.merge_shell();
         }
 
@@ -111,6 +154,10 @@ impl Bundle {
 }
 
 impl Merger<'_> {
+    fn is_code(&self, path: &str) -> bool {
+        self.local.kind_of(path, self.checkout) == Kind::Code
+    }
+
     /// `None` if the checkout does not read the file, or cannot. The conversion refuses the latter.
     fn versions<'p>(&self, path: &'p str, used: FileUse, is_new: bool) -> Option<Versions<'p>> {
         let is_missing = match self.local.file(Role::Variables, path)? {
@@ -128,7 +175,7 @@ impl Merger<'_> {
             used,
             is_missing,
             is_new,
-            is_accepted: !is_missing && (is_new || self.checkout.tracked.contains(path)),
+            is_accepted: !is_missing && (is_new || self.is_code(path)),
         })
     }
 
@@ -144,10 +191,13 @@ impl Merger<'_> {
         for (&name, &verdict) in &verdicts {
             let side = if is_needed && verdict == Verdict::Changed {
                 let why = format!("is needed, and {} has been deleted here", file.path);
-                self.choose(name, Verdict::BothChanged, why)
+                self.choose(name, Verdict::BothChanged, &why)
             } else {
                 self.decide(file, name, verdict)
             };
+            if self.local.shell.get(name) == text_of(&file.local, name).map(|line| &line.text) {
+                self.exported.insert(name.to_owned());
+            }
             if side == Side::Deployed {
                 self.drop_exported_copy(file, name);
             } else if verdict != Verdict::Same {
@@ -176,7 +226,9 @@ impl Merger<'_> {
         let hash =
             |line: &Statement| (line.name.clone(), memory.hash(&line.name, &line.text.bytes()));
         let is_settled = verdicts.values().all(|verdict| verdict.is_settled());
-        self.groups(is_settled).insert(file.group.clone(), file.local.iter().map(hash).collect());
+        self.merged
+            .groups(is_settled)
+            .insert(file.group.clone(), file.local.iter().map(hash).collect());
     }
 
     /// A shell that has loaded the file, as with `set -a; . ./.env`, must not deploy the line that is being left out.
@@ -184,6 +236,27 @@ impl Merger<'_> {
         let shell = &mut self.merged.bundle.shell;
         if shell.get(name) == text_of(&file.local, name).map(|line| &line.text) {
             shell.remove(name);
+        }
+    }
+
+    /// Keeps the values of an earlier `--var`, until something gives the variable another.
+    fn merge_flags(&mut self) {
+        let bundle = &mut self.merged.bundle;
+        for (name, value) in &self.deployed.variables {
+            let is_in_shell = !self.exported.contains(name)
+                && bundle
+                    .shell
+                    .get(name)
+                    .is_some_and(|own| Some(own) != self.deployed.shell.get(name));
+            let is_replaced = is_in_shell
+                || bundle.variables.contains_key(name)
+                || self.edited.contains(name)
+                || self.deployed.changed_later.contains(name)
+                || self.checkout.choice.named.contains(name);
+            if !is_replaced && !CLIENT_SETTINGS.contains(&name.as_str()) {
+                bundle.variables.insert(name.clone(), value.clone());
+                self.merged.kept.insert(name.clone());
+            }
         }
     }
 
@@ -212,7 +285,7 @@ impl Merger<'_> {
         }
 
         let is_settled = bundle.shell == self.deployed.shell;
-        self.groups(is_settled).insert(SHELL.to_owned(), hashes);
+        self.merged.groups(is_settled).insert(SHELL.to_owned(), hashes);
     }
 
     /// Replaces a file of which some deployed lines stay, also where a service mounts it.
@@ -220,13 +293,8 @@ impl Merger<'_> {
         let bundle = &mut self.merged.bundle;
         let deployed = self.deployed.variables_text(self.deployed.path_of(self.local, file.path));
         match deployed.filter(|_| !has_changes) {
-            Some(text) => bundle.insert(Role::Variables, file.path, File::Text(text.to_owned())),
+            Some(text) => bundle.set_variables_text(file.path, text.to_owned()),
             None => bundle.set_statements(file.path, &combined(file, staying)),
-        }
-
-        if let Some(File::Text(_)) = bundle.file(Role::Mount, file.path) {
-            let text = bundle.variables_text(file.path).unwrap_or_default().to_owned();
-            bundle.insert(Role::Mount, file.path, File::Text(text));
         }
     }
 
@@ -280,14 +348,11 @@ impl Merger<'_> {
                     &format!("; to replace what `palisade env` has set, pass --use-local={name}");
             }
         }
-        self.choose(name, verdict, why)
+        self.choose(name, verdict, &why)
     }
 
-    fn choose(&mut self, name: &str, verdict: Verdict, why: String) -> Side {
-        self.checkout.choice.side(name, verdict).unwrap_or_else(|| {
-            self.merged.conflicts.push(Finding { path: name.to_owned(), message: why });
-            Side::Deployed
-        })
+    fn choose(&mut self, name: &str, verdict: Verdict, why: &str) -> Side {
+        self.merged.choose(&self.checkout.choice, name, verdict, why)
     }
 
     /// An edited line replaces what `palisade env` has set, and one that is not edited stays below it.
@@ -337,19 +402,14 @@ impl Merger<'_> {
         let memory = &self.checkout.memory;
         let verdict = memory.compare(&group, key, deployed, Some(&local));
         let hashes = BTreeMap::from([(key.to_owned(), memory.hash(key, &local))]);
-        self.groups(verdict.is_settled()).insert(group, hashes);
+        self.merged.groups(verdict.is_settled()).insert(group, hashes);
 
-        if let Some(deployed) = deployed.filter(|_| !self.checkout.tracked.contains(path))
-            && self.choose(path, verdict, verdict.reason().to_owned()) == Side::Deployed
+        if let Some(deployed) = deployed.filter(|_| !self.is_code(path))
+            && self.choose(path, verdict, verdict.reason()) == Side::Deployed
         {
             self.merged.bundle.insert(Role::Secret, path, File::Base64(STANDARD.encode(deployed)));
             self.merged.kept.insert(path.to_owned());
         }
-    }
-
-    fn groups(&mut self, is_settled: bool) -> &mut Hashes {
-        let seen = &mut self.merged.seen;
-        if is_settled { &mut seen.agreed } else { &mut seen.to_deploy }
     }
 }
 

@@ -4,9 +4,11 @@
 //! of variables, and so show it in a spec.
 
 mod files_of_variables;
+mod kinds;
 mod merge;
 mod recorder;
 mod replay;
+mod whole_files;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +16,7 @@ use palisade_document::Limits;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::files_of_variables::{FileUse, Rank};
-pub use self::{files_of_variables::FileVariable, merge::Merged};
+pub use self::{files_of_variables::FileVariable, kinds::GitQuestions, merge::Merged};
 use self::{recorder::Recorder, replay::Replay};
 use crate::{
     App, Finding, Host, Options, Private, RunChanges, app, convert_document, dotenv,
@@ -92,6 +94,12 @@ pub struct Bundle {
     from_working_directory: Values,
     /// The results of [`Host::absolute`].
     absolute: Values,
+    /// By path, the text that a Compose file had before it was edited without a checkout.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    before_edit: BTreeMap<String, String>,
+    /// See [`Self::note_sent`].
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    sent: BTreeMap<String, Option<String>>,
     /// The paths that were read, or that builds and uploads will read.
     #[serde(skip)]
     reached: BTreeSet<String>,
@@ -170,7 +178,7 @@ impl Bundle {
             bundle.insert(Role::Compose, path, File::Text(text.clone()));
         }
 
-        let recorder = Recorder::new(host, bundle);
+        let recorder = Recorder::new(host, bundle, options.uploads_mounted_files);
         let conversion = convert(compose, &recorder, options);
         Conversion { bundle: recorder.finish(), ..conversion }
     }
@@ -208,6 +216,7 @@ impl Bundle {
         let replay = Replay::new(self, deployed);
         let mut conversion = Self::gather(&Vec::from_iter(compose), &replay, &options);
         conversion.bundle.files.remove(&Role::Secret);
+        conversion.bundle.before_edit.clone_from(&self.before_edit);
         if self.private.is_none() && deployed.is_none_or(|deployed| deployed.private.is_none()) {
             conversion.bundle.private = None;
         }
@@ -241,10 +250,10 @@ impl Bundle {
         texts
     }
 
-    /// The paths of its files of variables and of secrets.
-    pub fn compared_files(&self) -> impl Iterator<Item = String> {
-        let roles = [Role::Variables, Role::Secret].into_iter();
-        roles.filter_map(|role| self.files.get(&role)).flat_map(BTreeMap::keys).cloned()
+    /// The same project with these profiles, and without those that a command line has needed.
+    #[must_use]
+    pub fn with_profiles(self, profiles: Vec<String>) -> Self {
+        Self { profiles, profiles_of: Vec::new(), ..self }
     }
 
     /// Whether it has a file, or a conversion has asked for it.
@@ -260,10 +269,13 @@ impl Bundle {
             self.insert(role, path, File::Text(with_plain_lines(text)));
         }
         self.insert(Role::Secret, path, File::Text(text.to_owned()));
+        self.set_mounted(path, text.to_owned());
+    }
 
+    fn set_mounted(&mut self, path: &str, text: String) {
         let is_program = matches!(self.file(Role::Mount, path), Some(File::Program(_)));
         let mounted = if is_program { File::Program } else { File::Text };
-        self.insert(Role::Mount, path, mounted(text.to_owned()));
+        self.insert(Role::Mount, path, mounted(text));
     }
 
     /// Sets an environment variable, unless no file mentions it. The names of an app's variables come from the cluster,

@@ -7,16 +7,20 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use super::{Bundle, File, Role, key_of};
 use crate::{Entry, Host, Private, files::SMALL_BYTES_MAX};
 
+const TINY_BYTES_MAX: usize = 512;
+
 type Text = Result<Option<String>, String>;
 
 pub(super) struct Recorder<'a> {
     host: &'a dyn Host,
     bundle: RefCell<Bundle>,
+    /// See [`crate::Options::uploads_mounted_files`].
+    uploads_files: bool,
 }
 
 impl<'a> Recorder<'a> {
-    pub fn new(host: &'a dyn Host, bundle: Bundle) -> Self {
-        Self { host, bundle: RefCell::new(bundle) }
+    pub fn new(host: &'a dyn Host, bundle: Bundle, uploads_files: bool) -> Self {
+        Self { host, bundle: RefCell::new(bundle), uploads_files }
     }
 
     pub fn finish(self) -> Bundle {
@@ -81,7 +85,13 @@ impl Host for Recorder<'_> {
 
     /// It reads enough for any later call about the same path.
     fn entry(&self, path: &str, limit: usize) -> io::Result<Entry> {
-        self.record_entry(Role::Mount, path, self.host.entry(path, limit.max(SMALL_BYTES_MAX + 1)))
+        let read = match self.host.entry(path, limit.max(SMALL_BYTES_MAX + 1)) {
+            Ok(Entry::File { bytes, .. }) if self.uploads_files && bytes.len() > TINY_BYTES_MAX => {
+                super::replay::to_entry(&File::Upload)
+            }
+            read => read,
+        };
+        self.record_entry(Role::Mount, path, read)
     }
 
     fn secret_file(&self, path: &str, limit: usize) -> io::Result<Entry> {

@@ -24,6 +24,7 @@ mod past;
 mod public;
 mod record;
 mod route;
+mod settings;
 mod tenant;
 
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::Duration};

@@ -56,7 +56,7 @@ pub(crate) fn routes(registry: &Registry) -> Vec<Route> {
                 None => method.full_name(),
             };
             let binding = binding_of(&**module, &method);
-            routes.push(Route::new(id, method, binding));
+            routes.push(Route::new(id, super::settings::guard(method), binding));
         }
     }
     routes

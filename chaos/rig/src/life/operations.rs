@@ -43,7 +43,7 @@ pub(super) static OPERATIONS: &[Operation] = operations! {
     "protect" protect false "protect a route, deploy files that lack the protection, and roll back to a number",
     "preview" preview true "lock the app, deploy a preview of its files, and let that expire",
     "clone" clone_app true "clone an app that has a step for its clones, refresh the clone, and make it again",
-    "checkout" checkout true "deploy an app in turns from two checkouts that have different variables and secrets",
+    "checkout" checkout true "deploy an app in turns from two checkouts of one branch, with different variables, secrets and ignored files",
     "migration" migration true "deploy a migration that destroys data, while no snapshot can be taken",
     "move-in" move_in true "take over a project that Docker runs on a node, first with a migration that fails",
     "scale" scale true "scale the web service",

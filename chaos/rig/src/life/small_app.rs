@@ -71,9 +71,9 @@ impl<'a> SmallApp<'a> {
         self.world.run(&format!("(cd {} && {script})", self.project)).await.map(drop)
     }
 
-    /// The line that runs a command of the CLI for it.
+    /// The line that runs a command of the CLI for it, as a person and not as a job of CI.
     pub fn line(&self, args: &str) -> String {
-        format!("(cd {} && PALISADE_APP={} palisade {args})", self.project, self.name)
+        format!("(cd {} && CI= PALISADE_APP={} palisade {args})", self.project, self.name)
     }
 
     pub async fn cli(&self, args: &str) -> Result<String> {

@@ -3,16 +3,17 @@
 //! The file is in the user's state directory, so no commit, build or mounted directory takes it along.
 
 use std::{
+    collections::BTreeSet,
     env, fs, io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
 use palisade_client::edge;
-use palisade_compose::checkout::{Choice, Hashes, Memory, Seen};
+use palisade_compose::checkout::{Choice, Hashes, Memory, Seen, Side, Verdict};
 use sha2::{Digest, Sha256};
 
-use crate::output::{self, Failure, Outcome};
+use crate::output::{self, Exit, Failure, Outcome};
 
 /// The flags that choose between this checkout's inputs and the deployed ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
@@ -45,6 +46,8 @@ impl ChoiceFlags {
 pub(in crate::commands) struct History {
     pub memory: Memory,
     pub choice: Choice,
+    /// The files that the project names, and that are settings. The paths are canonical.
+    pub settings: BTreeSet<PathBuf>,
     /// The groups of inputs that count once this command has deployed them.
     to_deploy: Hashes,
     file: Option<PathBuf>,
@@ -59,6 +62,7 @@ impl History {
         Self {
             memory: memory.unwrap_or_else(|| Memory::new(hex::encode(edge::random_bytes::<32>()))),
             choice,
+            settings: BTreeSet::new(),
             to_deploy: Hashes::new(),
             file,
         }
@@ -67,13 +71,54 @@ impl History {
     /// One that lasts only for a test.
     #[cfg(test)]
     pub fn unsaved(memory: Memory) -> Self {
-        Self { memory, choice: Choice::default(), to_deploy: Hashes::new(), file: None }
+        Self {
+            memory,
+            choice: Choice::default(),
+            settings: BTreeSet::new(),
+            to_deploy: Hashes::new(),
+            file: None,
+        }
     }
 
     /// Records at once what agrees with the cluster, and keeps the rest for a deploy.
     pub fn note(&mut self, seen: Seen) {
         self.update(|memory, _| memory.settle(&seen.agreed));
         self.to_deploy.extend(seen.to_deploy);
+    }
+
+    /// Notes all inputs of a group, each a name and a value, for a deploy.
+    pub fn note_group<'a>(
+        &mut self,
+        group: &str,
+        inputs: impl IntoIterator<Item = (&'a str, &'a str)>,
+    ) {
+        let hash = |(name, value): (&str, &str)| {
+            (name.to_owned(), self.memory.hash(name, value.as_bytes()))
+        };
+        let hashes = inputs.into_iter().map(hash).collect();
+        self.to_deploy.insert(group.to_owned(), hashes);
+    }
+
+    /// One input is about to be sent without a deploy.
+    pub fn note_sent_one(&mut self, group: &str, name: &str, value: &[u8]) {
+        self.update(|memory, _| memory.send_one(group, name, value));
+    }
+
+    pub fn is_setting(&self, path: &Path) -> bool {
+        path.canonicalize().is_ok_and(|path| self.settings.contains(&path))
+    }
+
+    /// Whose version of a file to take. It fails if the user must choose, and says so if the deployed one stays.
+    pub fn choose(&self, name: &str, verdict: Verdict) -> Outcome<Side> {
+        let side = self.choice.side(name, verdict).ok_or_else(|| {
+            Failure::new(Exit::Conflict, format!("{name} {}", verdict.reason())).hint(Choice::HINT)
+        })?;
+        if side == Side::Deployed {
+            output::say(format!(
+                "note: the file {name} stays as it is deployed, although this checkout differs; --use-local={name} replaces it"
+            ));
+        }
+        Ok(side)
     }
 
     /// The deploy is about to start.
@@ -100,6 +145,11 @@ impl History {
             self.file = None;
         }
     }
+}
+
+/// Whether this is a job of a CI system, whose checkout has no files of a person.
+pub(in crate::commands) fn is_ci() -> bool {
+    env::var("CI").is_ok_and(|value| !["", "0", "false"].contains(&value.to_lowercase().as_str()))
 }
 
 fn save(file: &Path, memory: &Memory) -> io::Result<()> {

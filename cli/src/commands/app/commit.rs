@@ -69,6 +69,32 @@ pub(super) fn objection(
     }
 }
 
+/// The `ancestry` of a deploy, by which the cluster tells whether its checkout is behind.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Ancestry {
+    includes: Option<String>,
+    shared_time: Option<u64>,
+}
+
+pub(super) fn ancestry(directory: &Path, deployed: Option<&Commit>) -> Ancestry {
+    let git = |args: &[&str]| git(directory, args);
+    let is_included = |id: &&String| git(&["merge-base", "--is-ancestor", id, "HEAD"]).is_some();
+    let with_upstream = || {
+        let own_branch =
+            || Some(format!("origin/{}", git(&["symbolic-ref", "--quiet", "--short", "HEAD"])?));
+        git(&["merge-base", "HEAD", "@{upstream}"])
+            .or_else(|| git(&["merge-base", "HEAD", &own_branch()?]))
+    };
+    let shared = if super::checkout::is_ci() { Some("HEAD".to_owned()) } else { with_upstream() };
+    let time_of =
+        |commit: String| git(&["log", "-1", "--no-show-signature", "--format=%ct", &commit]);
+    Ancestry {
+        includes: deployed.map(|commit| &commit.id).filter(is_included).cloned(),
+        shared_time: shared.and_then(time_of).and_then(|time| time.parse().ok()),
+    }
+}
+
 impl Commit {
     /// The one that is checked out. `None` without Git, and outside a repository.
     pub fn of(directory: &Path) -> Option<Self> {

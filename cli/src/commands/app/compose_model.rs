@@ -31,6 +31,8 @@ pub(super) struct Service {
     pub configs: Vec<Mount>,
     pub volumes: Vec<Mount>,
     pub volumes_from: Vec<String>,
+    pub profiles: Vec<String>,
+    pub restart: String,
     pub depends_on: BTreeMap<String, Dependency>,
 }
 

@@ -4,8 +4,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::{Path, PathBuf},
-    process::Command,
+    path::PathBuf,
 };
 
 use palisade_client::{Call, Client};
@@ -20,7 +19,7 @@ use palisade_contract::{
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{checkout::History, responses::parse, target::Target};
+use super::{checkout::History, kinds, responses::parse, target::Target};
 use crate::{
     commands::compose,
     output::{self, Exit, Failure, Outcome},
@@ -115,16 +114,48 @@ impl Record {
     }
 }
 
-/// `None` if the cluster cannot keep this project, so that it must be converted here.
+/// What a command asks of a conversion, besides its files and options.
+#[derive(Clone, Copy)]
+pub(super) struct Wishes {
+    pub joins_network: bool,
+    /// No flag or variable lists the Compose files.
+    pub finds_override: bool,
+}
+
+/// What became of a project that was sent to the cluster.
+pub(super) enum Converted {
+    Kept(Box<(App, Record)>),
+    /// The cluster cannot keep it, for this reason.
+    NotKept(&'static str),
+    /// Commands such as `compose down` read the files without the permission to deploy them.
+    Denied,
+}
+
+/// A project whose mounted files are too large for the cluster to keep has them uploaded.
 pub(super) async fn in_cluster(
     client: &Client,
     target: &Target,
     (files, options): (&[PathBuf], &Options),
-    joins_network: bool,
+    wishes: Wishes,
     history: &mut History,
-) -> Outcome<Option<(App, Record)>> {
+) -> Outcome<Converted> {
+    let whole = Box::pin(convert(client, target, (files, options), wishes, history)).await?;
+    if !matches!(whole, Converted::NotKept(_)) {
+        return Ok(whole);
+    }
+    let options = Options { uploads_mounted_files: true, ..options.clone() };
+    Box::pin(convert(client, target, (files, &options), wishes, history)).await
+}
+
+async fn convert(
+    client: &Client,
+    target: &Target,
+    (files, options): (&[PathBuf], &Options),
+    Wishes { joins_network, finds_override }: Wishes,
+    history: &mut History,
+) -> Outcome<Converted> {
     let Some(mut local) = compose::gather(files, options)? else {
-        return Ok(not_kept("it is too large, or is not YAML"));
+        return Ok(Converted::NotKept("it is too large, or is not YAML"));
     };
     let own_paths =
         BTreeSet::from_iter(local.bundle.outside_paths().into_iter().map(str::to_owned));
@@ -133,18 +164,16 @@ pub(super) async fn in_cluster(
     for _ in 0..ROUNDS_MAX {
         let project = json!(local.bundle);
         let input = json!({ "project": project, "openRoutes": crate::harms::is_allowed(HarmKind::OpenRoute) });
-        let checkout = Checkout {
-            memory: history.memory.clone(),
-            choice: history.choice.clone(),
-            tracked: tracked(&local, files, &options),
-        };
+        let locate = |path: &str| PathBuf::from(compose::locate(files, &options, path));
+        let checkout = kinds::describe(&local.bundle, locate, finds_override, history);
         let input = with_settings(input, joins_network, Some(&checkout));
         let call =
             target.whose.say(Call::post_query(format!("{}/convert", target.path())).json(input));
         let mut response: Response = match client.call(call).await {
-            Err(error) if error.is("TOO_LARGE") => return Ok(not_kept("its files are too large")),
-            // Commands such as `compose down` read the files without the permission to deploy them.
-            Err(error) if error.is("ACCESS_DENIED") => return Ok(None),
+            Err(error) if error.is("TOO_LARGE") => {
+                return Ok(Converted::NotKept("its files are too large"));
+            }
+            Err(error) if error.is("ACCESS_DENIED") => return Ok(Converted::Denied),
             response => parse(&response?.body)?,
         };
 
@@ -169,7 +198,8 @@ pub(super) async fn in_cluster(
                 return Err(conflict(target, response.conflicts));
             }
             let (app, record) = response.into_app(local.app, project, (files, &options))?;
-            return Ok(Some((app, Record { checkout: Some(checkout), joins_network, ..record })));
+            let record = Record { checkout: Some(checkout), joins_network, ..record };
+            return Ok(Converted::Kept(Box::new((app, record))));
         }
     }
     Err(disagreement())
@@ -194,37 +224,21 @@ fn gather_with(
     Ok(local)
 }
 
-/// The files of variables and secrets that Git tracks.
-fn tracked(local: &Conversion, files: &[PathBuf], options: &Options) -> BTreeSet<String> {
-    let is_tracked = |path: &String| {
-        // A tracked link can lead to a file that each checkout has for itself.
-        let Ok(file) = Path::new(&compose::locate(files, options, path)).canonicalize() else {
-            return false;
-        };
-        let mut git = Command::new("git");
-        git.args(["--literal-pathspecs", "ls-files", "--error-unmatch", "--"]).arg(&file);
-        // A file of another repository has no part in this project's commits.
-        git.current_dir(compose::locate(files, options, "."));
-        git.output().is_ok_and(|ended| ended.status.success())
-    };
-    local.bundle.compared_files().filter(is_tracked).collect()
-}
-
 fn conflict(target: &Target, conflicts: Vec<Message>) -> Failure {
     let detail = format!("this checkout conflicts with what app {} has deployed", target.name);
-    let mut failure = Failure::new(Exit::Conflict, detail).hint(Choice::HINT);
+    let hint = format!("{}; `palisade env get NAME` prints a deployed variable", Choice::HINT);
+    let mut failure = Failure::new(Exit::Conflict, detail).hint(hint);
     failure.problems = conflicts.into_iter().map(|one| (one.path, one.message)).collect();
     failure
 }
 
-pub(super) fn not_kept<T>(why: &str) -> Option<T> {
+pub(super) fn warn_of_unkept(why: &str) {
     output::warn(
         output::Harmless,
         format!(
             "the cluster cannot keep this project or apply `palisade env` to it, because {why}"
         ),
     );
-    None
 }
 
 fn disagreement() -> Failure {

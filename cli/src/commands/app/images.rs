@@ -43,7 +43,9 @@ pub(super) async fn prepare(
         let tenant = project.target.whose.tenant.as_deref();
         app.document = project.document.take();
         let deploys = &project.current.history;
-        let checkout = project.history.as_mut().map(|history| Checkout { history, deploys });
+        let (directory, roles) = (&project.directory, &project.roles);
+        let checkout =
+            project.history.as_mut().map(|history| Checkout { history, deploys, directory, roles });
         let prepared =
             Box::pin(uploads::prepare(client, tenant, app, mode, directories, choices, checkout))
                 .await;

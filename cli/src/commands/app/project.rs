@@ -14,9 +14,10 @@ use serde_json::{Value, json};
 use super::{
     checkout::{ChoiceFlags, History},
     commit::Commit,
-    conversion::{self, Record},
+    conversion::{self, Converted, Record, Wishes},
     files::{Files, Rules},
-    remembered::Flags,
+    mounts::clean,
+    remembered::{DirectoryRoles, Flags},
     responses::{AppRecord, Defaults},
     specs::{Header, Specs},
     target::{AppFlags, Target},
@@ -71,6 +72,9 @@ pub(super) struct ProjectFlags {
     /// What a deploy makes the app remember. [`Self::recall`] sets it.
     #[arg(skip)]
     pub to_remember: Option<Flags>,
+    /// The override file is this checkout's own, and is not read. [`Self::recall`] sets it.
+    #[arg(skip)]
+    pub skips_override: bool,
 }
 
 /// An app as its files describe it.
@@ -89,6 +93,14 @@ pub(super) struct Project {
     pub history: Option<History>,
     /// Whether it is a Compose project's preview or staging copy.
     pub is_copy: bool,
+    /// Its directory.
+    pub directory: PathBuf,
+    /// What the user has called its ignored directories.
+    pub roles: DirectoryRoles,
+    /// Whether the cluster checks that a checkout is not behind.
+    pub takes_ancestry: bool,
+    /// Why the cluster cannot compare it with what is deployed, although it has Compose files.
+    pub uncompared: Option<&'static str>,
     /// The file of each member that is not a Compose service.
     origins: BTreeMap<String, String>,
 }
@@ -114,15 +126,20 @@ impl ProjectFlags {
 
         let mut history = self.history(&files, &target, &defaults)?;
         let mut document = json!({});
-        let (mut compose, mut record) = (None, None);
+        let (mut compose, mut record, mut uncompared) = (None, None, None);
         let mut own = settings.clone();
         if !files.compose.is_empty() {
             self.complete(&mut options, &target, &current, &defaults);
             self.note_copy(client, &mut options, &current, original.as_ref()).await?;
-            let mut app;
-            (app, record) = self
-                .convert_for(client, &target, (&files, &options), &defaults, &mut history)
+            let converted = self
+                .convert_in(client, &target, (&files, &options), &defaults, &mut history)
                 .await?;
+            if let Converted::NotKept(why) = converted {
+                conversion::warn_of_unkept(why);
+                uncompared = Some(why);
+            }
+            let (mut app, kept) = self.app_of(converted, (&files, &options))?;
+            record = kept;
             super::stored::check(client, self, &specs.header, &options, &target, &current, &app)
                 .await?;
             if self.app.rules == Rules::Compose {
@@ -143,9 +160,6 @@ impl ProjectFlags {
         add_tenant(&mut document, &target);
         self.add_network(&mut document, &defaults)?;
         add_source(&mut document, &files, &current);
-        if let Some(flags) = &self.to_remember {
-            document["flags"] = json!(flags);
-        }
         if let Some(original) = original {
             document["copyOf"] = json!(original.name);
         }
@@ -159,6 +173,10 @@ impl ProjectFlags {
         }
         keep_single_counts(&mut document, &deployed, &current);
         Ok(Project {
+            directory: clean(files.directory.as_deref().unwrap_or(Path::new("."))),
+            roles: current.flags.as_ref().map(|flags| flags.roles.clone()).unwrap_or_default(),
+            takes_ancestry: defaults.takes_ancestry,
+            uncompared,
             target,
             document,
             current,
@@ -214,24 +232,40 @@ impl ProjectFlags {
         }
     }
 
-    async fn convert_for(
+    async fn convert_in(
         &self,
         client: &Client,
         target: &Target,
         (files, options): (&Files, &Options),
         defaults: &Defaults,
         history: &mut History,
-    ) -> Outcome<(palisade_compose::App, Option<Record>)> {
-        let converted = if defaults.awaits_key {
-            conversion::not_kept("a replica lacks the encryption key; see `palisade doctor`")
-        } else {
-            let project = (&*files.compose, options);
-            Box::pin(conversion::in_cluster(client, target, project, self.joins_network, history))
-                .await?
+    ) -> Outcome<Converted> {
+        if defaults.awaits_key {
+            return Ok(Converted::NotKept(
+                "a replica lacks the encryption key; see `palisade doctor`",
+            ));
+        }
+        let wishes = Wishes {
+            joins_network: self.joins_network,
+            finds_override: self.finds_override(files, options),
         };
+        conversion::in_cluster(client, target, (&files.compose, options), wishes, history).await
+    }
+
+    /// Whether no flag or variable lists the Compose files.
+    pub(super) fn finds_override(&self, files: &Files, options: &Options) -> bool {
+        self.files.is_empty() && compose::setting(&files.compose, options, "COMPOSE_FILE").is_none()
+    }
+
+    /// The cluster's conversion, or else one of this machine.
+    fn app_of(
+        &self,
+        converted: Converted,
+        (files, options): (&Files, &Options),
+    ) -> Outcome<(palisade_compose::App, Option<Record>)> {
         let (app, record) = match converted {
-            Some((app, record)) => (app, Some(record)),
-            None => {
+            Converted::Kept(kept) => (kept.0, Some(kept.1)),
+            Converted::NotKept(_) | Converted::Denied => {
                 // Only the cluster knows who may set labels, and which services must keep an earlier form.
                 let reason = "the cluster does not keep this project";
                 let limit = palisade_compose::LabelLimit { allowed: Default::default(), reason };
@@ -385,8 +419,11 @@ impl ProjectFlags {
         options.profiles.clone_from(&self.profiles);
         options.profiles_of.clone_from(&self.services);
 
-        let files =
+        let mut files =
             Files::search(&self.files, &self.variables.var_files, &options, self.app.rules)?;
+        if self.skips_override {
+            files.compose.truncate(1);
+        }
         options.listed_in.clone_from(&files.listed_in);
         Ok((files, options))
     }

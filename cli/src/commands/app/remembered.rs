@@ -4,10 +4,17 @@ use std::path::{Path, PathBuf};
 
 use palisade_apps::api::{AppProject, AppSelector, GET_PROJECT, GetAppDocument};
 use palisade_client::Client;
+use palisade_contract::node::InstancePhase;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    files::Files, mounts::clean, project::ProjectFlags, responses::printable, target::Target,
+    compose_model::ComposeModel,
+    files::Files,
+    kinds,
+    mounts::clean,
+    project::ProjectFlags,
+    responses::{AppRecord, Instance, Member, printable},
+    target::Target,
 };
 use crate::{
     Session,
@@ -22,24 +29,92 @@ pub(super) struct Flags {
     files: Vec<String>,
     env_files: Vec<String>,
     profiles: Vec<String>,
+    #[serde(flatten)]
+    pub roles: DirectoryRoles,
+}
+
+/// What the writable mounts are that Git ignores. Paths start at the project's directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
+#[serde(rename_all = "camelCase", default)]
+pub(in crate::commands) struct DirectoryRoles {
+    /// Send the changes of this writable mount that Git ignores; the app remembers that
+    #[arg(long, value_name = "DIR")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub build_output: Vec<String>,
+    /// Never send the changes of this writable mount that Git ignores; the app remembers that
+    #[arg(long, value_name = "DIR")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub local_data: Vec<String>,
+}
+
+impl DirectoryRoles {
+    /// Adds those of a command line. A directory has only its latest role.
+    pub(super) fn add(&mut self, given: &Self, project: &Path) -> Outcome {
+        for (paths, is_output) in [(&given.build_output, true), (&given.local_data, false)] {
+            for path in paths {
+                if !project.join(path).is_dir() {
+                    let detail = format!("the project has no directory {}", printable(path));
+                    return Err(
+                        Failure::usage(detail).hint("write its path as the Compose file does")
+                    );
+                }
+                let path = from_directory(&project.join(path), project);
+                self.build_output.retain(|other| *other != path);
+                self.local_data.retain(|other| *other != path);
+                if is_output { &mut self.build_output } else { &mut self.local_data }.push(path);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The Compose project of an app's last deploy, if the cluster has it and the user may read it.
+async fn stored_project(client: &Client, target: &Target) -> Outcome<Option<AppProject>> {
+    let AppSelector { app, tenant } = target.selector();
+    match client.fetch(GET_PROJECT, &GetAppDocument { app, tenant, version: None }).await {
+        Err(error) if error.is("NOT_FOUND") || error.is("ACCESS_DENIED") => Ok(None),
+        response => Ok(Some(response?.value)),
+    }
+}
+
+/// Whether a deployed service has run once, and is over. `restart` is its policy in the Compose file.
+fn is_over(app: &AppRecord, member: &Member, restart: &str) -> bool {
+    let has_ended = |instance: &Instance| match instance.status.phase.known() {
+        Some(InstancePhase::Exited) => true,
+        Some(InstancePhase::Failed) => {
+            ["", "no"].contains(&restart) && instance.status.last_exit.is_some()
+        }
+        _ => false,
+    };
+    let mut instances = app.instances_of(member).peekable();
+    member.is_step() || (instances.peek().is_some() && instances.all(has_ended))
+}
+
+/// Whether a profile has deployed services, of which none keeps running or has a schedule.
+fn is_spent(profile: &String, model: &ComposeModel, app: &AppRecord) -> bool {
+    let services = model.services.iter().filter(|(_, service)| service.profiles.contains(profile));
+    let mut deployed =
+        services.filter_map(|(name, service)| Some((app.member(name)?, service))).peekable();
+    deployed.peek().is_some()
+        && deployed.all(|(member, service)| is_over(app, member, &service.restart))
 }
 
 impl Flags {
     /// An app that an earlier release or REST has deployed has only those that are stored with its Compose files.
-    async fn of(client: &Client, target: &Target, files: &Files) -> Outcome<Self> {
-        let Some(app) = target.find(client).await? else { return Ok(Self::default()) };
+    async fn of(client: &Client, target: &Target, app: &AppRecord, files: &Files) -> Outcome<Self> {
         if app.flags.is_some() || files.compose.is_empty() {
-            return Ok(app.flags.unwrap_or_default());
+            return Ok(Self {
+                roles: DirectoryRoles::default(),
+                ..app.flags.clone().unwrap_or_default()
+            });
         }
-
-        let AppSelector { app, tenant } = target.selector();
-        match client.fetch(GET_PROJECT, &GetAppDocument { app, tenant, version: None }).await {
-            Err(error) if error.is("NOT_FOUND") || error.is("ACCESS_DENIED") => Ok(Self::default()),
-            response => {
-                let AppProject { env_files, profiles, .. } = response?.value;
-                Ok(Self { files: Vec::new(), env_files, profiles })
-            }
-        }
+        let stored = stored_project(client, target).await?;
+        let of_project = |AppProject { env_files, profiles, .. }| Self {
+            env_files,
+            profiles,
+            ..Self::default()
+        };
+        Ok(stored.map(of_project).unwrap_or_default())
     }
 
     /// As a command line has them.
@@ -61,7 +136,7 @@ fn from_shell(variable: &str) -> Vec<String> {
 }
 
 /// A path from a directory, or from the root if it is outside that.
-fn from_directory(path: &Path, directory: &Path) -> String {
+pub(in crate::commands) fn from_directory(path: &Path, directory: &Path) -> String {
     let path = clean(path);
     match path.strip_prefix(clean(directory)) {
         Ok(rest) if rest.as_os_str().is_empty() => ".".to_owned(),
@@ -97,14 +172,61 @@ impl ProjectFlags {
         let Ok((files, target)) = given.identify() else { return Ok(given) };
         let Ok(client) = session.client() else { return Ok(given) };
 
-        let left_out = self.left_out(Flags::of(&client, &target, &files).await?);
+        let Some(app) = target.find(&client).await? else { return given.with(&Flags::default()) };
+        let mut left_out = self.left_out(Flags::of(&client, &target, &app, &files).await?);
+        given.forget_spent_profiles(&mut left_out, &app)?;
         if left_out != Flags::default() {
             output::say(format!(
                 "note: using {}, as the last deploy did; an empty value clears a flag",
                 left_out.words()
             ));
         }
-        given.with(&left_out)
+        let mut flags = given.with(&left_out)?;
+        flags.skips_override = flags.has_personal_override(&client, &target).await?;
+        Ok(flags)
+    }
+
+    /// A profile that has only run something once, such as a restore, must not run it again.
+    fn forget_spent_profiles(&self, remembered: &mut Flags, app: &AppRecord) -> Outcome {
+        if remembered.profiles.is_empty() {
+            return Ok(());
+        }
+        // The command itself reports files that are invalid.
+        let Ok(Some(model)) = self.with(remembered)?.model() else { return Ok(()) };
+        let model = ComposeModel::of(&model);
+        for profile in remembered.profiles.extract_if(.., |profile| is_spent(profile, &model, app))
+        {
+            let profile = printable(&profile);
+            output::say(format!(
+                "note: the profile {profile} is no longer used, because none of its services keeps running"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Whether Git ignores the override file, and the app was deployed without it. It says so.
+    async fn has_personal_override(&self, client: &Client, target: &Target) -> Outcome<bool> {
+        let (files, options) = self.search(&self.variables.read()?)?;
+        let [main, file] = &files.compose[..] else { return Ok(false) };
+        let project = clean(files.directory.as_deref().unwrap_or(Path::new(".")));
+        let name = from_directory(file, &project);
+        if !self.finds_override(&files, &options)
+            || kinds::personal(&project, &[name.clone()].into()).is_empty()
+        {
+            return Ok(false);
+        }
+
+        let stored = stored_project(client, target).await?;
+        let is_personal = stored.is_some_and(|stored| !stored.compose.contains(&name));
+        if is_personal {
+            output::say(format!(
+                "note: {name} is left out, because Git ignores it and the app was deployed without it; to deploy it, \
+                 pass -f {} -f {}",
+                main.display(),
+                file.display()
+            ));
+        }
+        Ok(is_personal)
     }
 
     /// As [`Self::recall`], for a command that deploys nothing. It does without files that this checkout lacks.
@@ -180,6 +302,7 @@ impl ProjectFlags {
             files: files.iter().map(|file| name(file)).collect(),
             env_files: env_files.iter().map(|file| name(Path::new(file))).collect(),
             profiles: or_shell(&self.profiles, "COMPOSE_PROFILES"),
+            roles: DirectoryRoles::default(),
         }
     }
 }
@@ -205,6 +328,17 @@ mod tests {
             fs::write(directory.path().join(name), "services: {web: {image: web}}").unwrap();
         }
         directory
+    }
+
+    #[test]
+    fn a_profile_is_forgotten_once_all_of_its_services_are_over() {
+        let model =
+            json!({"services": {"restore": {"profiles": ["a", "b"]}, "mail": {"profiles": ["b"]}}});
+        let members = json!([{"service": "restore", "kind": "step"}, {"service": "mail", "kind": "schedule"}]);
+        let app = AppRecord::sample(json!({ "members": members }));
+        let is_spent =
+            |profile: &str| is_spent(&profile.to_owned(), &ComposeModel::of(&model), &app);
+        assert_eq!(["a", "b", "unknown"].map(is_spent), [true, false, false]);
     }
 
     /// What the app remembers after a deploy with these arguments.

@@ -1,6 +1,7 @@
 //! `palisade up` and `palisade diff`.
 
 mod flags;
+mod origin;
 mod request;
 mod selection;
 mod take_over;

@@ -16,16 +16,20 @@ use palisade_tunnel::{PROTOCOL, Role, Tunnel};
 use serde_json::{Value, json};
 
 use super::{
-    exchange::{Compared, Mention, Prepared, Remote, is_undeployed},
+    exchange::{
+        Compared, KeptSettings, Mention, Prepared, Remote, group_of_directory, is_undeployed,
+        settings_in,
+    },
     ignored::{Ignored, PLACEHOLDERS, is_ignored, is_only_data},
+    images::Checkout,
     index::{fingerprint_of, list},
     name_of,
-    pack::{Archive, pack, pack_update},
+    pack::{Archive, StandIns, pack, pack_update},
     prepare::{Mode, each_object},
     send::{Content, get},
 };
 use crate::{
-    commands::app::responses::AppRecord,
+    commands::app::{checkout::History, responses::AppRecord},
     commands::responses::{
         Volume,
         document::{Document, Mount, Source},
@@ -55,6 +59,9 @@ pub(in crate::commands) struct DirectoryFlags {
     /// As with Compose, services see the changes of an ignored directory that they do not write to.
     #[arg(skip)]
     pub is_compose: bool,
+    /// The user has passed `--keep-deployed`.
+    #[arg(skip)]
+    pub keeps_deployed: bool,
 }
 
 pub(in crate::commands) fn abridged(all: &[String]) -> String {
@@ -80,6 +87,17 @@ impl Directory<'_> {
         );
         Ok(None)
     }
+}
+
+/// What the checkout that deploys a directory knows about it.
+#[derive(Default)]
+struct Origin<'a> {
+    /// The app was last deployed from this checkout.
+    is_deployer: bool,
+    history: Option<&'a History>,
+    /// The group of its `settings` in that history.
+    group: String,
+    settings: Listing,
 }
 
 /// What a document says about a directory's volume.
@@ -255,6 +273,7 @@ impl Directories<'_> {
         &self,
         app: &mut App,
         deployed: &mut Value,
+        mut checkout: Option<&mut Checkout<'_>>,
     ) -> Outcome<Vec<(String, Content)>> {
         let (mut all, mut uploads) = (read(deployed), Vec::new());
         let paths: BTreeMap<&String, &String> =
@@ -266,14 +285,7 @@ impl Directories<'_> {
         let call = Call::get(format!("{BASE}/apps/{}", segment(&app.name)));
         let found = get(self.client, call.query_some("tenant", self.tenant)).await?;
         let record = AppRecord::new(found.unwrap_or_default())?;
-        // The files of a deploy that failed must not arrive with a later one that sends nothing.
-        if has_failed(&record)
-            && let Some(good) = deploys(&record).find(|deploy| deploy.state == DeployState::Done)
-        {
-            let call = Call::get(format!("{BASE}/apps/{}/document", segment(&app.name)));
-            let call = call.query("version", good.version).query_some("tenant", self.tenant);
-            all.extend(read(&mut get(self.client, call).await?.unwrap_or_default()));
-        }
+        all.extend(self.last_good_contents(&record).await?);
 
         let full = |volume: &str| volume_names::shared(&app.name, volume);
         let is_used = |volume: &str| {
@@ -286,13 +298,35 @@ impl Directories<'_> {
         for (volume, path) in paths {
             let (name, contents) = (full(volume), all.entry(volume.clone()).or_default());
             let directory = Directory { volume: &name, path };
+            let mut origin =
+                Origin { is_deployer, group: group_of_directory(volume), ..Origin::default() };
+            let mut flags = self.flags;
+            if let Some(checkout) = checkout.as_deref_mut() {
+                let shown = checkout.name_of(Path::new(path));
+                if is_used(volume) && checkout.roles.local_data.contains(&shown) {
+                    continue;
+                }
+                flags.send_ignored |= checkout.roles.build_output.contains(&shown);
+                flags.keeps_deployed = checkout.history.choice.keep_deployed;
+                origin.settings = settings_in(Path::new(path), checkout.history)?;
+                if !is_used(volume) || is_updated(app, volume) {
+                    let inputs = origin
+                        .settings
+                        .iter()
+                        .map(|(path, content)| (path.as_str(), content.as_str()));
+                    checkout.history.note_group(&origin.group, inputs);
+                }
+                origin.history = Some(checkout.history);
+            }
+
             let archive = if is_used(volume) && !is_updated(app, volume) {
                 if !is_undeployed(Path::new(path), contents.files.as_deref().unwrap_or_default()) {
                     continue;
                 }
                 directory.unsent("deploy a service that mounts the whole directory too")?
             } else if is_used(volume) {
-                Box::pin(self.update(&record, directory, contents, is_deployer)).await?
+                Box::pin(Self { flags, ..*self }.update(&record, directory, contents, &origin))
+                    .await?
             } else {
                 say(format!("note: {path} {} copied into the volume {name}", self.verb()));
                 // `pack` reports a file that cannot be read, and the next `up` a directory that cannot be compared.
@@ -309,6 +343,15 @@ impl Directories<'_> {
         Ok(uploads)
     }
 
+    /// The files of a deploy that failed must not arrive with a later one that sends nothing.
+    async fn last_good_contents(&self, app: &AppRecord) -> Outcome<BTreeMap<String, Contents>> {
+        let good = deploys(app).find(|deploy| deploy.state == DeployState::Done);
+        let Some(good) = good.filter(|_| has_failed(app)) else { return Ok(BTreeMap::new()) };
+        let call = Call::get(format!("{BASE}/apps/{}/document", segment(&app.name)));
+        let call = call.query("version", good.version).query_some("tenant", self.tenant);
+        Ok(read(&mut get(self.client, call).await?.unwrap_or_default()))
+    }
+
     fn verb(&self) -> &'static str {
         if self.mode == Mode::Send { "is" } else { "would be" }
     }
@@ -319,7 +362,7 @@ impl Directories<'_> {
         app: &AppRecord,
         directory: Directory<'_>,
         contents: &mut Contents,
-        is_deployer: bool,
+        origin: &Origin<'_>,
     ) -> Outcome<Option<Archive>> {
         let root = Path::new(directory.path);
         let remote = Remote::of_app(self.client, &app.name, self.tenant, app.tenant.as_deref())
@@ -331,44 +374,47 @@ impl Directories<'_> {
             return Ok(None);
         }
 
-        let listing = match list(root) {
-            Ok(listing) if listing.keys().all(|file| PLACEHOLDERS.contains(&file.as_str())) => {
-                return Ok(None);
-            }
-            Ok(listing) => listing,
-            // A database's directory often belongs to another user.
-            Err(error) if is_only_data(root) && !self.flags.send_ignored => {
-                return directory.unsent(&format!("it is data, and cannot be read ({error})"));
-            }
-            Err(error) => {
-                let detail = format!("cannot send the changes in {}", directory.path);
-                return Err(Failure::caused(detail, &error).hint(
-                    "make it readable, or move it out of the project; `up` leaves out an unreadable directory that Git ignores",
-                ));
-            }
-        };
+        let Some(mut listing) = self.listing(directory)? else { return Ok(None) };
 
-        let DirectoryFlags { keep_written, send_ignored, .. } = self.flags;
-        let exchange = async || -> Outcome<Option<(Compared<'_>, Prepared)>> {
+        let survey = async || -> Outcome<Option<Compared<'_>>> {
             if contents.fingerprint() == Some(&fingerprint(&listing))
                 && !remote.is_touched().await?
             {
                 return Ok(None);
             }
             let mut compared =
-                Compared::new(remote.clone(), root, is_deployer, Mention::default())?;
-            if !compared.survey().await? {
-                return Ok(None);
+                Compared::new(remote.clone(), root, origin.is_deployer, Mention::default())?;
+            Ok(compared.survey().await?.then_some(compared))
+        };
+        // If this fails, the node's stricter comparison decides, and reports what is wrong. It knows nothing of settings.
+        let mut compared = match survey().await {
+            Ok(Some(compared)) => compared,
+            Err(failure)
+                if !origin.settings.is_empty()
+                    && contents.fingerprint() != Some(&fingerprint(&listing)) =>
+            {
+                return Err(failure.note(format!(
+                    "the settings in {} must be compared with the deployed ones",
+                    directory.path
+                )));
             }
-            let (seed, is_dry_run) =
-                (contents.seed.as_deref().unwrap_or_default(), self.mode != Mode::Send);
-            let prepared = compared.prepare_deploy(seed, self.flags, is_dry_run).await?;
-            Ok(Some((compared, prepared)))
+            _ => {
+                return self.changes(app, directory, contents, listing, &Prepared::default()).await;
+            }
         };
-        // If this fails, the node's stricter comparison decides, and reports what is wrong.
-        let Ok(Some((compared, mut prepared))) = exchange().await else {
-            return self.changes(app, directory, contents, listing, &Prepared::default()).await;
-        };
+        let mut settings = KeptSettings::default();
+        if let Some(history) = origin.history {
+            settings = compared
+                .keep_settings((&origin.group, &origin.settings), history, &mut listing)
+                .await?;
+        }
+
+        let DirectoryFlags { keep_written, send_ignored, .. } = self.flags;
+        let (seed, is_dry_run) =
+            (contents.seed.as_deref().unwrap_or_default(), self.mode != Mode::Send);
+        let prepared = compared.prepare_deploy(seed, self.flags, is_dry_run).await;
+        let mut prepared = prepared.unwrap_or_default();
+        prepared.settings = settings;
         if prepared.is_current && !send_ignored {
             return Ok(None);
         }
@@ -385,6 +431,27 @@ impl Directories<'_> {
         Ok(archive)
     }
 
+    /// `None` if it has nothing to send.
+    fn listing(&self, directory: Directory<'_>) -> Outcome<Option<Listing>> {
+        let root = Path::new(directory.path);
+        match list(root) {
+            Ok(listing) if listing.keys().all(|file| PLACEHOLDERS.contains(&file.as_str())) => {
+                Ok(None)
+            }
+            Ok(listing) => Ok(Some(listing)),
+            // A database's directory often belongs to another user.
+            Err(error) if is_only_data(root) && !self.flags.send_ignored => {
+                directory.unsent(&format!("it is data, and cannot be read ({error})")).map(|_| None)
+            }
+            Err(error) => {
+                let detail = format!("cannot send the changes in {}", directory.path);
+                Err(Failure::caused(detail, &error).hint(
+                    "make it readable, or move it out of the project; `up` leaves out an unreadable directory that Git ignores",
+                ))
+            }
+        }
+    }
+
     /// Packs a directory if it has changed, and if the volume can take the changes.
     async fn changes(
         &self,
@@ -398,7 +465,7 @@ impl Directories<'_> {
         let (hash, id) = (fingerprint(&listing), volume_id(app, volume));
         let is_same = match contents.fingerprint() {
             Some(before) => before == hash,
-            None => contents.seed == Some(pack_update(Path::new(path))?.digest),
+            None => contents.seed == Some(pack_update(Path::new(path), StandIns::new())?.digest),
         };
         let is_unknown = contents.files.is_none() && !is_same;
         // A deploy that failed may not have left its files in the volume.
@@ -419,19 +486,17 @@ impl Directories<'_> {
                 contents.files = files;
                 Ok(None)
             }
-            Ok((None, merge)) if !self.flags.send_ignored && is_ignored(path) => {
-                let hint = "if it is build output, pass --send-ignored";
-                if merge.written.is_some() || self.mode == Mode::Build {
-                    let commands = how_to_send(path, volume, self.tenant);
-                    return unsent(&format!(
-                        "Git ignores it, so it counts as your local data; {commands}; {hint}"
-                    ));
+            Ok((None, _)) if !self.flags.send_ignored && is_ignored(path) => {
+                let hint = format!(
+                    "pass --local-data {path} if it is your own data, or --build-output {path} to deploy it; the app remembers either"
+                );
+                if self.mode == Mode::Build || self.flags.keeps_deployed {
+                    return unsent(&format!("Git ignores it; {hint}"));
                 }
                 let detail = format!(
-                    "Git ignores {path}, and its files would replace those in the volume {volume}"
+                    "Git ignores {path}, and its files differ from those that the volume {volume} was sent"
                 );
-                Err(Failure::new(Exit::Conflict, detail)
-                    .hint(format!("if it is your local data, move it out of the project; {hint}")))
+                Err(Failure::new(Exit::Conflict, detail).hint(hint))
             }
             Ok((None, mut merge)) => {
                 self.settle(&mut merge, &listing, directory, prepared)?;
@@ -442,7 +507,9 @@ impl Directories<'_> {
                 ));
                 contents.files = files;
                 // Only a new seed restarts the services.
-                pack_update(Path::new(path))?.unlike(contents.seed.as_deref()).map(Some)
+                pack_update(Path::new(path), prepared.settings.stand_ins.clone())?
+                    .unlike(contents.seed.as_deref())
+                    .map(Some)
             }
             Ok((seed, _)) => {
                 *contents = Contents { seed, files };

@@ -18,7 +18,7 @@ const EDITOR_SUFFIXES: [&str; 3] = [".swp", ".swo", "~"];
 pub(super) const PROBE: &str = "any-file";
 
 /// Such a directory is not the project's: each checkout has its own.
-pub(super) fn is_ignored(path: &str) -> bool {
+pub(in crate::commands) fn is_ignored(path: &str) -> bool {
     ask_git(Path::new(path), &[PROBE.to_owned()].into()).is_ok_and(|found| !found.is_empty())
 }
 
@@ -41,7 +41,10 @@ fn is_left_out(directory: &Path) -> bool {
 }
 
 /// Those of the paths that Git ignores. There are none outside a repository.
-pub(super) fn ask_git(root: &Path, paths: &BTreeSet<String>) -> io::Result<BTreeSet<String>> {
+pub(in crate::commands) fn ask_git(
+    root: &Path,
+    paths: &BTreeSet<String>,
+) -> io::Result<BTreeSet<String>> {
     // Git gives up at a path below a link, and with the index at one in a submodule.
     let paths =
         paths.iter().filter(|path| !parents(path).any(|parent| root.join(parent).is_symlink()));
@@ -55,6 +58,34 @@ pub(super) fn ask_git(root: &Path, paths: &BTreeSet<String>) -> io::Result<BTree
     git.args(["check-ignore", "--no-index", "--stdin", "-z"]).current_dir(root).stdin(input);
     let found = String::from_utf8_lossy(&git.output()?.stdout).into_owned();
     Ok(found.split('\0').filter_map(|path| path.strip_prefix("./")).map(str::to_owned).collect())
+}
+
+/// The files below a directory that match a pattern that Git ignores, except those in an ignored directory.
+pub(super) fn ignored_files(root: &Path) -> Vec<String> {
+    // Git need not be installed, and says nothing outside a repository.
+    let git = |args: &[&str]| {
+        let output = Command::new("git").args(args).current_dir(root).output();
+        output
+            .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
+            .unwrap_or_default()
+    };
+    let prefix = git(&["rev-parse", "--show-prefix"]);
+    let status = git(&[
+        "--no-optional-locks",
+        "status",
+        "--porcelain",
+        "-z",
+        "--ignored=matching",
+        "--untracked-files=all",
+        ".",
+    ]);
+    let paths = status
+        .split('\0')
+        .filter_map(|line| line.strip_prefix("!! ")?.strip_prefix(prefix.trim_end_matches('\n')));
+    let is_own = |path: &&str| {
+        !path.ends_with('/') && !EDITOR_SUFFIXES.iter().any(|end| path.ends_with(end))
+    };
+    paths.filter(is_own).map(str::to_owned).collect()
 }
 
 /// The directories above a path, outermost first.

@@ -102,9 +102,17 @@ pub(in crate::commands) struct Checkout<'a> {
     pub history: &'a mut History,
     /// The app's, newest first.
     pub deploys: &'a [DeployRecord],
+    /// The project's directory.
+    pub directory: &'a std::path::Path,
+    pub roles: &'a crate::commands::app::remembered::DirectoryRoles,
 }
 
 impl Checkout<'_> {
+    /// A path of this machine, from the project's directory if it is in that.
+    pub(super) fn name_of(&self, path: &std::path::Path) -> String {
+        crate::commands::app::remembered::from_directory(path, self.directory)
+    }
+
     /// Whether a service gets the image that this machine has, which was built or pulled at `made_at`.
     fn side(
         &self,
@@ -439,7 +447,13 @@ mod tests {
         ] {
             let memory = palisade_compose::checkout::Memory::new("key".to_owned());
             let mut history = History::unsaved(memory);
-            let mut checkout = Checkout { history: &mut history, deploys: &deploys };
+            let roles = crate::commands::app::remembered::DirectoryRoles::default();
+            let mut checkout = Checkout {
+                history: &mut history,
+                deploys: &deploys,
+                directory: ".".as_ref(),
+                roles: &roles,
+            };
             if let Some(digest) = had {
                 checkout.note("web", digest);
                 checkout.history.note_deployed();

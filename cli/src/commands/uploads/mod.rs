@@ -5,7 +5,7 @@ mod cluster;
 mod directories;
 pub(super) mod engine;
 pub(super) mod exchange;
-mod ignored;
+pub(super) mod ignored;
 mod images;
 mod index;
 mod inputs;

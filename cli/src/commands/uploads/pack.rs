@@ -30,7 +30,11 @@ pub(super) struct Archive {
     pub(super) base: Option<String>,
 }
 
+/// By its path in a directory, the file that is packed in place of one. Without a file, the path is left out.
+pub(super) type StandIns = BTreeMap<PathBuf, Option<PathBuf>>;
+
 struct Packer<'a> {
+    stand_ins: StandIns,
     archive: Builder<BufWriter<&'a File>>,
     keeps_times: bool,
     skips_unreadable_data: bool,
@@ -40,15 +44,16 @@ struct Packer<'a> {
 
 /// Without times, the digest stays the same in a new checkout of the same files.
 pub(super) fn pack(path: &Path, keeps_times: bool) -> Outcome<Archive> {
-    pack_with(path, keeps_times, false)
+    pack_with(path, keeps_times, None)
 }
 
 /// Packs a directory for a volume that has its own data already.
-pub(super) fn pack_update(path: &Path) -> Outcome<Archive> {
-    pack_with(path, true, true)
+pub(super) fn pack_update(path: &Path, stand_ins: StandIns) -> Outcome<Archive> {
+    pack_with(path, true, Some(stand_ins))
 }
 
-fn pack_with(path: &Path, keeps_times: bool, skips_unreadable_data: bool) -> Outcome<Archive> {
+fn pack_with(path: &Path, keeps_times: bool, update: Option<StandIns>) -> Outcome<Archive> {
+    let (skips_unreadable_data, stand_ins) = (update.is_some(), update.unwrap_or_default());
     refuse_to_pack(path)?;
     let file = tempfile::tempfile().map_err(|error| no_temporary_file(&error))?;
     let found = fs::metadata(path).map_err(|error| unreadable(path, &error))?;
@@ -59,7 +64,8 @@ fn pack_with(path: &Path, keeps_times: bool, skips_unreadable_data: bool) -> Out
         )));
     }
     let written = {
-        let mut packer = Packer { keeps_times, skips_unreadable_data, ..Packer::new(&file) };
+        let mut packer =
+            Packer { stand_ins, keeps_times, skips_unreadable_data, ..Packer::new(&file) };
         packer.add(path, Path::new(ROOT), &found)?;
         packer.archive.into_inner().and_then(|out| Ok(out.into_inner().map(drop)?))
     };
@@ -162,17 +168,28 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
 impl<'a> Packer<'a> {
     fn new(file: &'a File) -> Self {
         let archive = Builder::new(BufWriter::new(file));
-        Self { archive, keeps_times: true, skips_unreadable_data: false, linked: BTreeMap::new() }
+        Self {
+            stand_ins: StandIns::new(),
+            archive,
+            keeps_times: true,
+            skips_unreadable_data: false,
+            linked: BTreeMap::new(),
+        }
     }
 
     fn add(&mut self, path: &Path, name: &Path, found: &Metadata) -> Outcome {
         let children = self.append(path, name, found).map_err(|error| unreadable(path, &error))?;
         for child in children {
-            let found = child.metadata().map_err(|error| unreadable(&child.path(), &error))?;
-            if self.skips_unreadable_data && found.is_dir() && is_unreadable_data(&child.path()) {
+            let name = name.join(child.file_name());
+            let stand_in = name.strip_prefix(ROOT).ok().and_then(|path| self.stand_ins.get(path));
+            let Some(path) = stand_in.map_or_else(|| Some(child.path()), Clone::clone) else {
+                continue;
+            };
+            let found = fs::symlink_metadata(&path).map_err(|error| unreadable(&path, &error))?;
+            if self.skips_unreadable_data && found.is_dir() && is_unreadable_data(&path) {
                 continue;
             }
-            self.add(&child.path(), &name.join(child.file_name()), &found)?;
+            self.add(&path, &name, &found)?;
         }
         Ok(())
     }

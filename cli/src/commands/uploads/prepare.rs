@@ -3,7 +3,7 @@
 use std::{borrow::Cow, path::Path};
 
 use palisade_client::{BASE, Call, Client, segment};
-use palisade_compose::App;
+use palisade_compose::{App, Seed, checkout::Side};
 use serde_json::Value;
 
 use super::{
@@ -59,7 +59,7 @@ pub(in crate::commands) async fn prepare(
     mode: Mode,
     flags: DirectoryFlags,
     choices: &ImageChoices,
-    checkout: Option<Checkout<'_>>,
+    mut checkout: Option<Checkout<'_>>,
 ) -> Outcome {
     let is_needed = |pointers: &[String]| {
         pointers.iter().any(|pointer| choices.includes(&app.document, pointer))
@@ -70,14 +70,21 @@ pub(in crate::commands) async fn prepare(
         seed.pointers.retain(|pointer| choices.includes(&app.document, pointer));
     }
 
+    let is_setting = |seed: &Seed| {
+        checkout.as_ref().is_some_and(|one| one.history.is_setting(seed.path.as_ref()))
+    };
+    let has_settings = app.seeds.iter().any(is_setting);
     let mut has_volumes = !Files::of(&app.document).is_empty();
     each_volume_mount(&mut app.document, |_, _, _| has_volumes = true);
     let mut deployed = Value::Null;
-    if has_volumes || !app.builds.is_empty() {
+    if has_volumes || has_settings || !app.builds.is_empty() {
         deployed = deployed_document(client, tenant, &app.name).await?;
     }
     let directories = Directories { client, tenant, mode, flags };
-    let mut uploads = directories.prepare(app, &mut deployed).await?;
+    let mut uploads = directories.prepare(app, &mut deployed, checkout.as_mut()).await?;
+    if let Some(checkout) = &mut checkout {
+        keep_deployed_settings(app, &deployed, checkout)?;
+    }
 
     let mut architectures = Vec::new();
     if mode != Mode::Skip && !app.builds.is_empty() {
@@ -108,6 +115,38 @@ pub(in crate::commands) async fn prepare(
 async fn deployed_document(client: &Client, tenant: Option<&str>, app: &str) -> Outcome<Value> {
     let call = Call::get(format!("{BASE}/apps/{}/document", segment(app)));
     Ok(get(client, call.query_some("tenant", tenant)).await?.unwrap_or_default())
+}
+
+/// Compares the settings that are uploaded as single files. One that stays gets its deployed seed, and is not packed.
+fn keep_deployed_settings(app: &mut App, deployed: &Value, checkout: &mut Checkout<'_>) -> Outcome {
+    let mut kept = Vec::new();
+    for seed in app.seeds.iter().filter(|seed| seed.volume.is_none()) {
+        let path = Path::new(&seed.path);
+        if !checkout.history.is_setting(path) {
+            continue;
+        }
+        let name = checkout.name_of(path);
+        let (group, local) = (format!("upload {name}"), CopySource::new(path).pack()?.digest);
+        checkout.history.note_group(&group, [(name.as_str(), local.as_str())]);
+
+        let earlier = |at: &String| counterpart(&app.document, at, deployed)?["seed"].as_str();
+        let Some(digest) = seed.pointers.iter().find_map(earlier) else { continue };
+        let verdict = checkout.history.memory.compare(
+            &group,
+            &name,
+            Some(digest.as_bytes()),
+            Some(local.as_bytes()),
+        );
+        if checkout.history.choose(&name, verdict)? == Side::Deployed {
+            kept.push((seed.pointers.clone(), digest));
+        }
+    }
+
+    for (pointers, digest) in kept {
+        set_all(&mut app.document, &pointers, |mount| mount["seed"] = digest.into());
+        app.seeds.retain(|seed| seed.pointers != pointers);
+    }
+    Ok(())
 }
 
 /// Puts the seeds of the read-only copies into the document, and returns what to upload. `deployed` is null if it has

@@ -1,5 +1,7 @@
 //! `apps.exchange` and `apps.recordFiles`.
 
+use std::collections::BTreeMap;
+
 use palisade_approvals::gates::{self, Gates};
 use palisade_contract::{
     Check, Code, Error, MethodContext, Problems, Resource, Result, time::rfc3339,
@@ -17,6 +19,7 @@ use crate::{
     commit::Commit,
     lock,
     origin::SentFiles,
+    project::{convert::Held, record::CURRENT},
     records::{APPS, AppRow, DEPLOYS, numbered, scoped},
     steps::command,
 };
@@ -73,6 +76,10 @@ pub(crate) struct RecordFiles {
     /// The commit that the files come from.
     #[serde(default)]
     commit: Option<Commit>,
+    /// By path in the project, the read-only mounts that change. A file of text of up to 16 KiB comes with its text.
+    #[serde(default)]
+    #[schemars(extend("writeOnly" = true))]
+    files: BTreeMap<String, Option<String>>,
 }
 
 impl Check for RecordFiles {
@@ -141,13 +148,34 @@ pub(crate) fn exchange(
     Ok(TransferTarget::new(node.id, transfer.to_string()))
 }
 
+/// Adds sent files to the app's project, so that a deploy without a checkout does not undo them.
+fn keep_sent(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    row: &AppRow,
+    sent: BTreeMap<String, Option<String>>,
+) -> Result<()> {
+    let Held { mut record, files, mut vault, .. } = Held::read(cx, tx, &row.tenant, &row.name)?;
+    let Some(mut files) = files else { return Ok(()) };
+    for (path, text) in sent {
+        files.bundle.note_sent(&path, text);
+    }
+
+    record.files = Some(vault.add_files(&files)?);
+    record.write(tx, row, CURRENT)?;
+    vault.store(cx, tx, &record.secrets().collect())
+}
+
 /// It refuses whatever an exchange that writes would refuse, so a client calls it first.
 pub(crate) fn record(cx: &MethodContext, tx: &mut Tx, input: RecordFiles) -> Result<SentFiles> {
-    let RecordFiles { app, tenant, commit } = input;
+    let RecordFiles { app, tenant, commit, files } = input;
     let found = super::found(tx.get_versioned(&APPS, &scoped(&tenant, &app))?, &app)?;
     cx.check_if_match(found.stamp.modified_rev)?;
     let row = found.value;
     admit(cx, tx.view(), &row, true)?;
+    if !files.is_empty() {
+        keep_sent(cx, tx, &row, files)?;
+    }
 
     let sent = SentFiles {
         commit: commit.clone(),

@@ -118,6 +118,7 @@ fn of_projects() -> Vec<Method> {
         Method::mutation("apps", "recordFiles", DEPLOY, exchange::record)
             .summary("Record in an app's history that mounted files are sent without a deploy.")
             .rest(Verb::Post, "/apps/{app}/sent-files")
+            .secret(&["files"])
             .on(on),
         api::DEPLOY_PROJECT.mutation(DEPLOY, project::deploy)
             .summary("Deploy Compose files, with the app's variables and the images that the cluster has.")

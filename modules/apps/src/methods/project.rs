@@ -22,7 +22,7 @@ use crate::{
     origin::Flags,
     part, preview,
     project::{
-        carry::Carry,
+        carry::{Carry, check_keeps_sent},
         convert::{Held, refuse},
         record::{CURRENT, Record, Variable},
         secrets_in,
@@ -133,7 +133,7 @@ impl Basis {
         };
         let carry = Carry { converted, deployed: json!(document) };
         Ok(Some(Self {
-            bundle: files.bundle.clone(),
+            bundle: files.bundle.clone().with_sent_texts(),
             carry,
             request: Request { document, ..request },
         }))
@@ -207,10 +207,31 @@ fn copy(cx: &MethodContext, tx: &mut Tx, held: &mut Held, from: &str) -> Result<
 }
 
 impl DeployProject {
+    /// A warning for each of its files that a converted project has not read.
+    fn unread_files(&self, bundle: &Bundle) -> Result<Vec<String>> {
+        let mut warnings = Vec::new();
+        for path in self.files.keys().filter(|path| !bundle.has(path)).take(NOTES_MAX) {
+            let compose = bundle.compose.join(", ");
+            let detail = format!(
+                "nothing reads the file {}; the Compose files are {compose}",
+                abridged(path)
+            );
+            // It is probably a Compose file, whose edits would be dropped.
+            if matches!(path.rsplit('.').next(), Some("yaml" | "yml")) {
+                return Err(Error::new(Code::InvalidInput, detail)
+                    .hint("name it in `compose`, or leave it out"));
+            }
+            warnings.push(detail);
+        }
+        Ok(warnings)
+    }
+
     fn apply_to(&self, bundle: &mut Bundle) -> Result<()> {
+        let before = bundle.compose_texts();
         for (path, text) in &self.files {
             bundle.set_file(path, text);
         }
+        bundle.note_edit(before);
         if !self.compose.is_empty() {
             bundle.compose.clone_from(&self.compose);
         } else if bundle.compose.is_empty() {
@@ -238,6 +259,10 @@ pub(crate) fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployProject) -> R
         None => Basis::of(cx, tx, &mut held)?,
     };
     let Basis { mut bundle, carry, request: mut running } = basis.unwrap_or_default();
+    let flags = held.row.flags(&cx.context, tx.view())?;
+    if let Some(flags) = &flags {
+        bundle = bundle.with_profiles(flags.profiles.clone());
+    }
     let before = bundle.compose_texts();
     input.apply_to(&mut bundle)?;
     bundle.is_preview = input.expires.is_some();
@@ -259,6 +284,7 @@ pub(crate) fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployProject) -> R
     let app = &conversion.app;
     let mut completed = carry.complete(app);
     completed.check(|_| true)?;
+    check_keeps_sent(&bundle, app, |_| input.from.is_none())?;
 
     let mut warnings = Vec::from_iter(stale_builds(&carry, app));
     let copied = own.differences(&record).join(", ");
@@ -267,17 +293,7 @@ pub(crate) fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployProject) -> R
     } else {
         warnings.push(format!("this copy gets the original's variables: {copied}"));
     }
-    for path in input.files.keys().filter(|path| !conversion.bundle.has(path)).take(NOTES_MAX) {
-        let compose = bundle.compose.join(", ");
-        let detail =
-            format!("nothing reads the file {}; the Compose files are {compose}", abridged(path));
-        // It is probably a Compose file, whose edits would be dropped.
-        if matches!(path.rsplit('.').next(), Some("yaml" | "yml")) {
-            return Err(Error::new(Code::InvalidInput, detail)
-                .hint("name it in `compose`, or leave it out"));
-        }
-        warnings.push(detail);
-    }
+    warnings.extend(input.unread_files(&conversion.bundle)?);
     warnings.extend(
         app.notes.iter().take(NOTES_MAX).map(|note| format!("{}: {}", note.path, note.message)),
     );
@@ -289,8 +305,8 @@ pub(crate) fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployProject) -> R
     completed.document["expires"] = json!(input.expires);
     completed.document["startEmpty"] = json!(input.start_empty);
     completed.document["copyOf"] = json!(input.from);
-    let flags = held.row.flags(&cx.context, tx.view())?.zip(input.profiles.clone());
-    let flags = flags.map(|(flags, profiles)| Flags { profiles, ..flags });
+    let flags =
+        flags.zip(input.profiles.clone()).map(|(flags, profiles)| Flags { profiles, ..flags });
     let request =
         Request { record: Some(record), flags, ..up::parse(&held.row, completed.document)? };
     let mut changed = start(cx, tx, &held, request, running)?;

@@ -1,7 +1,8 @@
 //! `apps.list`, `apps.get`, `apps.document` and `apps.defaults`.
 
 use palisade_contract::{
-    Check, Code, Context, Error, MethodContext, Open, Result, method::Records, time::rfc3339,
+    Check, Code, Context, Error, MethodContext, Open, Result, method::Records, release,
+    time::rfc3339,
 };
 use palisade_jobs::Jobs;
 use palisade_state::{Tx, Versioned, View};
@@ -81,6 +82,9 @@ pub struct AppDefaults {
     /// Names this cluster and the tenant in the history of a checkout. Always present.
     #[serde(rename = "checkoutScope", default, skip_serializing_if = "Option::is_none")]
     pub checkout_scope: Option<String>,
+    /// Whether `apps.up` takes `ancestry`, and `apps.recordFiles` takes `files`. They do once all replicas run 0.9.0.
+    #[serde(rename = "takesAncestry", default)]
+    pub takes_ancestry: bool,
 }
 
 /// A tenant may not read the cluster network, but its Compose files are converted differently for it.
@@ -98,6 +102,7 @@ pub(crate) fn defaults(cx: &MethodContext, view: &View, input: ListApps) -> Resu
         takes_project: can_encrypt == Some(true),
         awaits_key: can_encrypt == Some(false),
         checkout_scope: Some(scope),
+        takes_ancestry: release::cluster_runs(view, release::Gate::V0_9),
     })
 }
 

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_compose::{Conversion, References};
+use palisade_compose::{Bundle, Conversion, References};
 use palisade_contract::{
     Check, Code, Error, MethodContext, Problems, Result, Warnings, abridged,
     secrets::SECRET_BYTES_MAX, time::rfc3339,
 };
 use palisade_state::{Tx, View};
+use palisade_workloads::apps;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -21,9 +22,9 @@ use crate::{
     admit::own_workload,
     document::slug,
     project::{
-        carry::Carry,
+        carry::{Carry, check_keeps_sent},
         convert::{Held, refuse},
-        import,
+        has_member, import,
         patch::{self, Patched},
         record::{CURRENT, Record, Variable},
         variables,
@@ -306,18 +307,20 @@ pub(crate) fn set(
         input.set.contains_key(*name)
             || (response.changed.contains(name) && !input.adds(name, &held.record))
     };
-    let mut bundle = held.vault.files(&record)?.unwrap_or_default().bundle;
+    let mut bundle = held.vault.files(&record)?.unwrap_or_default().bundle.with_sent_texts();
     bundle.changed_later.extend(values.keys().filter(is_chosen).cloned());
     let conversion = held.convert(cx, tx.view(), &bundle, &record)?;
     refuse(&conversion.refusals)?;
     refuse(&import::refusals(&conversion, |name| input.adds(name, &held.record)))?;
     let app = &conversion.app;
-    held.add_files(&mut record, bundle, app)?;
+    held.add_files(&mut record, bundle.clone(), app)?;
 
     let new = carry.complete(app);
-    let patched =
+    let mut patched =
         patch::apply(&carry.deployed, &carry.complete(&carry.converted).document, &new.document);
+    spare_one_offs(cx, tx.view(), &mut held, (&bundle, &record), &mut patched.changed)?;
     new.check(|service| patched.changed.contains(service))?;
+    check_keeps_sent(&bundle, app, |service| patched.changed.contains(service))?;
     response.services = &patched.changed | &patched.removed;
     response.add_warnings(&carry, &conversion, &input, &values);
     if response.services.is_empty() {
@@ -332,6 +335,30 @@ pub(crate) fn set(
     };
     response.deploy = Some(project::start(cx, tx, &held, request, running)?);
     Ok(response)
+}
+
+/// A variable must not run a service again that is deployed only because a command has named it, such as a restore.
+fn spare_one_offs(
+    cx: &MethodContext,
+    view: &View,
+    held: &mut Held,
+    (bundle, record): (&Bundle, &Record),
+    changed: &mut BTreeSet<String>,
+) -> Result<()> {
+    let Some(flags) = held.row.flags(&cx.context, view)? else { return Ok(()) };
+    let usual = bundle.clone().with_profiles(flags.profiles);
+    if usual == *bundle {
+        return Ok(());
+    }
+
+    let usual = held.convert(cx, view, &usual, record)?.app.document;
+    for member in held.row.members.iter().filter(|member| !has_member(&usual, &member.service)) {
+        let observed = apps::observe(&cx.context, view, &held.row.tenant, &member.name)?;
+        if observed.is_none_or(|workload| workload.status.healthy == 0) {
+            changed.remove(&member.service);
+        }
+    }
+    Ok(())
 }
 
 impl AppVariablesChange {
@@ -351,6 +378,14 @@ impl AppVariablesChange {
             app.notes.iter().filter(|note| !carry.converted.notes.contains(note)).take(NOTES_MAX)
         {
             self.warnings.push_harmless(format!("{}: {}", note.path, note.message));
+        }
+
+        if !conversion.bundle.names_in(".env").is_empty()
+            && app.seeds.iter().any(|seed| seed.path == ".")
+        {
+            self.warnings.push_harmless(
+                "the .env in the mounted project stays as it is; a program that reads it needs an edit of that file, and `palisade up`".to_owned(),
+            );
         }
 
         let unused = set.keys().filter(|name| !conversion.names_used.contains(*name));

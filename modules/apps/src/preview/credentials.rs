@@ -10,11 +10,13 @@ use palisade_contract::{
     harms::{self, Harm, HarmKind},
     secrets::APP_VALUE_PREFIX,
 };
+use palisade_credentials::credential_in;
 use palisade_state::{Tx, View};
 use palisade_workloads::spec::WorkloadSpec;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::shared_values::{in_file, outside_url};
 use crate::{
     clones::{Permit, Permits},
     copies,
@@ -25,12 +27,6 @@ use crate::{
     records::{APPS, AppRow, Cause, scoped},
 };
 
-/// A word in a variable's name that makes it a credential, or the end of one, as in `PGPASSWORD`.
-const ENDINGS: [&str; 6] = ["APIKEY", "CREDENTIALS", "PASSWD", "PASSWORD", "SECRET", "TOKEN"];
-/// These also end ordinary words, so they count only by themselves.
-const WORDS: [&str; 6] = ["KEY", "KEYS", "PASS", "PASSPHRASE", "PW", "PWD"];
-/// The values of settings such as `ALLOW_EMPTY_PASSWORD`.
-const NO_VALUES: [&str; 9] = ["", "0", "1", "false", "no", "off", "on", "true", "yes"];
 /// The limits, each with what it means for the copy.
 const LIMITS: [(Permit, &str); 2] = [
     (Permit::Network, "its containers connect only to each other"),
@@ -75,32 +71,26 @@ impl SharedCredentials {
 /// A place in a document that may have a credential.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Setting {
-    Variable { name: String, text: String },
-    HiddenVariable { name: String, secret: String },
+    Variable {
+        name: String,
+        text: String,
+    },
+    HiddenVariable {
+        name: String,
+        secret: String,
+    },
     Secret(String),
+    /// A credential in the mounted file at this path.
+    Mounted {
+        path: String,
+        value: String,
+    },
 }
 
 struct Credential {
     /// That of its variable or its secret.
     name: String,
     value: Vec<u8>,
-}
-
-/// The part of a variable's value that is a credential.
-fn credential_in<'a>(name: &str, value: &'a str) -> Option<&'a str> {
-    let user = value.split_once("://").and_then(|(_, rest)| rest.rsplit_once('@'));
-    if let Some((_, password)) = user.and_then(|(user, _)| user.split_once(':')) {
-        return Some(password).filter(|password| !password.is_empty());
-    }
-
-    let name = name.to_ascii_uppercase();
-    let is_telling =
-        |word: &str| WORDS.contains(&word) || ENDINGS.iter().any(|ending| word.ends_with(ending));
-    let has_word = name.split(|letter: char| !letter.is_ascii_alphabetic()).any(is_telling);
-    // A path is no credential. The secret behind it is compared by itself.
-    let is_path = name.ends_with("_FILE") || value.starts_with("/run/secrets/");
-    let has_value = !NO_VALUES.contains(&value.to_ascii_lowercase().as_str());
-    (has_word && has_value && !is_path).then_some(value)
 }
 
 fn add_settings(task: &Value, found: &mut BTreeSet<Setting>) {
@@ -115,6 +105,13 @@ fn add_settings(task: &Value, found: &mut BTreeSet<Setting>) {
                 Setting::Secret(secret.to_owned())
             });
         }
+    }
+
+    for (path, file) in task["files"].as_object().into_iter().flatten() {
+        let text = file.as_str().or(file["content"].as_str()).unwrap_or_default();
+        let mounted =
+            |value: &str| Setting::Mounted { path: path.clone(), value: value.to_owned() };
+        found.extend(in_file(text).into_iter().map(mounted));
     }
 
     let files = serde_json::json!({ "files": task["files"] });
@@ -144,8 +141,12 @@ fn credentials(vault: &mut Vault, settings: BTreeSet<Setting>) -> Result<Vec<Cre
                 found.extend(vault.open(&name)?.map(|value| Credential { name, value }));
                 continue;
             }
+            Setting::Mounted { path, value } => {
+                found.push(Credential { name: path, value: value.into() });
+                continue;
+            }
         };
-        if let Some(value) = credential_in(&name, &text) {
+        if let Some(value) = credential_in(&name, &text).or_else(|| outside_url(&text)) {
             // A dry run names secrets that are not stored yet. This lets the vault open one that has the same text.
             vault.add_value(&text)?;
             found.push(Credential { name, value: value.into() });
@@ -245,26 +246,4 @@ pub(crate) fn check(
     );
     let harm = Harm::new(HarmKind::ShareData, format!("app/{name}"), message).hint(hint);
     harms::admit(&cx.context, tx, vec![harm])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_credential_is_known_by_its_name_or_its_url() {
-        for (name, value, credential) in [
-            ("STRIPE_KEY", "sk", Some("sk")),
-            ("PGPASSWORD", "pw", Some("pw")),
-            ("mail.apiKey", "k", Some("k")),
-            ("MAIL_URL", "smtp://shop:p@w@mail.test:25", Some("p@w")),
-            ("SITE", "https://shop.test:8443/", None),
-            ("TZ", "UTC", None),
-            ("KEYBOARD_MONKEY", "us", None),
-            ("ALLOW_EMPTY_PASSWORD", "Yes", None),
-            ("POSTGRES_PASSWORD_FILE", "/run/pw", None),
-        ] {
-            assert_eq!(credential_in(name, value), credential, "{name}={value}");
-        }
-    }
 }

@@ -9,6 +9,7 @@ mod expiry;
 pub mod hosts;
 mod isolation;
 pub mod shared_data;
+mod shared_values;
 mod staging;
 
 pub(crate) use expiry::{SYSTEM, due_in_ms, remove_if_due, remove_secrets, system_caller};

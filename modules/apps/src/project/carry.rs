@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_compose::App;
+use palisade_compose::{App, Bundle};
 use palisade_contract::{Code, Error, Result};
 use serde_json::Value;
 
@@ -42,6 +42,27 @@ impl Completed {
             self.lacking.insert(service.to_owned(), what.to_owned());
         }
     }
+}
+
+/// Refuses to replace instances that were sent files which the cluster does not have.
+pub(crate) fn check_keeps_sent(
+    bundle: &Bundle,
+    app: &App,
+    is_deployed: impl Fn(&str) -> bool,
+) -> Result<()> {
+    for seed in app.seeds.iter().filter(|seed| bundle.lacks_sent_files(&seed.path)) {
+        let mut services = seed.pointers.iter().filter_map(|pointer| split(&app.document, pointer));
+        if let Some((service, _)) = services.find(|(service, _)| is_deployed(service)) {
+            let detail = format!(
+                "{service} would lose the changes in {} that it was sent since its deploy",
+                seed.path
+            );
+            return Err(
+                Error::new(Code::InvalidState, detail).hint("first deploy them with `palisade up`")
+            );
+        }
+    }
+    Ok(())
 }
 
 /// The member that a pointer leads into, and the rest of the pointer.

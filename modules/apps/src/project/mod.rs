@@ -48,6 +48,10 @@ fn entry<'a>(document: &'a Value, name: &str) -> Option<Entry<'a>> {
     entries(document).into_iter().find(|entry| entry.name == name)
 }
 
+pub(crate) fn has_member(document: &Value, name: &str) -> bool {
+    entry(document, name).is_some()
+}
+
 /// What `deployed` has in the place that a pointer names in `document`. A member can have another position there.
 fn counterpart<'a>(deployed: &'a Value, document: &Value, pointer: &str) -> Option<&'a Value> {
     entries(document).into_iter().find_map(|own| {

@@ -23,6 +23,7 @@ struct Laptop {
     project: Value,
     memory: Memory,
     tracked: Vec<&'static str>,
+    ignored: Vec<&'static str>,
 }
 
 impl Laptop {
@@ -34,7 +35,12 @@ impl Laptop {
             "secret": {"key.txt": "missing"},
         });
         let project = json!({"compose": ["compose.yaml"], "files": files});
-        Self { project, memory: Memory::new("key".to_owned()), tracked: Vec::new() }
+        Self {
+            project,
+            memory: Memory::new("key".to_owned()),
+            tracked: Vec::new(),
+            ignored: Vec::new(),
+        }
     }
 
     fn with(mut self, path: &str, text: &str) -> Self {
@@ -47,6 +53,18 @@ impl Laptop {
         self.project["files"][role][path] = json!({ "text": text });
     }
 
+    /// Gives it a Compose file that mounts `path`, which Git ignores.
+    fn mounting(mut self, path: &'static str, text: &str) -> Self {
+        let compose = COMPOSE.replace(
+            "    secrets: [key]",
+            &format!("    secrets: [key]\n    volumes: ['./{path}:/file:ro']"),
+        );
+        self.project["files"]["compose"]["compose.yaml"] = json!({ "text": compose });
+        self.project["files"]["mount"][path] = json!({ "text": text });
+        self.ignored.push(path);
+        self
+    }
+
     fn delete(&mut self, path: &str) {
         self.project["files"]["variables"][path] = json!("missing");
     }
@@ -54,7 +72,7 @@ impl Laptop {
     /// Returns the deploy's `change`, or else the names of the conflicts.
     fn up(&mut self, world: &World, flags: &Value) -> String {
         let choice = if flags.is_null() { json!({}) } else { flags.clone() };
-        let checkout = json!({"memory": self.memory, "choice": choice, "tracked": self.tracked});
+        let checkout = json!({"memory": self.memory, "choice": choice, "tracked": self.tracked, "ignored": self.ignored});
         let mut input = json!({"app": "shop", "project": self.project, "checkout": checkout});
         let mut converted = world.call("apps.convert", input.clone());
         assert_eq!(converted["refusals"], json!([]));
@@ -277,4 +295,80 @@ fn a_client_that_sends_no_checkout_deploys_only_what_agrees() {
     let refusals = convert(&owner)["refusals"].take();
     assert_eq!(lines(&refusals, &["/path"]), ["PASSWORD"]);
     assert!(!refusals.to_string().contains("canary"));
+}
+
+fn mounted(world: &World) -> Value {
+    world.task_of("shop-web")["files"]["/file"].clone()
+}
+
+#[test]
+fn a_mounted_file_that_git_ignores_is_compared() {
+    let (world, owner, _keys) = deployed();
+    let mut owner = owner.mounting("db.yml", "live");
+    owner.up(&world, &NO_FLAGS);
+    let mut other = Laptop::new().mounting("db.yml", "test");
+    assert_eq!(other.up(&world, &NO_FLAGS), "conflict: db.yml");
+    assert_eq!(other.up(&world, &json!({"keepDeployed": true})), "unchanged");
+
+    owner.mounting("db.yml", "rotated").up(&world, &NO_FLAGS);
+    other.up(&world, &NO_FLAGS);
+    assert_eq!(mounted(&world), "rotated");
+}
+
+#[test]
+fn env_set_reaches_a_mounted_dotenv_and_keeps_a_file_that_was_sent() {
+    let (world, owner, _keys) = deployed();
+    let mut owner = owner.with(".env", "PASSWORD=first\n").mounting(".env", "PASSWORD=first\n");
+    owner.up(&world, &NO_FLAGS);
+    world.run("apps.setVariables", json!({"app": "shop", "set": {"PASSWORD": "a b"}}));
+    assert_eq!(mounted(&world), "PASSWORD='a b'\n");
+    assert_eq!(owner.up(&world, &NO_FLAGS), "unchanged");
+
+    owner.mounting("proxy.conf", "allow").up(&world, &NO_FLAGS);
+    world.call("apps.recordFiles", json!({"app": "shop", "files": {"./proxy.conf": "deny"}}));
+    world.run("apps.setVariables", json!({"app": "shop", "set": {"MODE": "slow"}}));
+    assert_eq!(mounted(&world), "deny");
+}
+
+#[test]
+fn a_deployed_override_goes_only_with_the_checkout_that_had_it() {
+    let (world, mut owner, _keys) = deployed();
+    let (plain, path) = (owner.project.clone(), "compose.override.yaml");
+    owner.ignored.push(path);
+    owner.project["compose"] = json!(["compose.yaml", path]);
+    owner.project["files"]["compose"][path] = json!({"text": "services: {web: {image: 'web:2'}}"});
+    owner.up(&world, &NO_FLAGS);
+
+    let mut other = Laptop::new();
+    other.ignored.push(path);
+    assert_eq!(other.up(&world, &NO_FLAGS), "unchanged");
+    owner.project = plain;
+    owner.up(&world, &NO_FLAGS);
+    assert_eq!(world.task_of("shop-web")["image"], "web:1");
+}
+
+#[test]
+fn a_value_of_a_flag_stays_until_its_line_is_edited() {
+    let (world, mut owner, _keys) = deployed();
+    owner.project["variables"] = json!({"MODE": "flagged"});
+    owner.up(&world, &NO_FLAGS);
+    owner.project["variables"] = json!({});
+    assert_eq!(owner.up(&world, &NO_FLAGS), "unchanged");
+
+    owner.write(".env", &env("first", "edited"));
+    owner.up(&world, &NO_FLAGS);
+    assert_eq!(values(&world), "db://first@db edited");
+}
+
+#[test]
+fn a_checkout_does_not_undo_an_edit_in_the_console_unasked() {
+    let (world, mut owner, _keys) = deployed();
+    let edited = COMPOSE.replace("web:1", "web:2");
+    world.run("apps.deploy", json!({"app": "shop", "files": {"compose.yaml": edited}}));
+    assert_eq!(owner.up(&world, &NO_FLAGS), "conflict: compose.yaml");
+    assert_eq!(owner.up(&world, &json!({"keepDeployed": true})), "unchanged");
+    assert_eq!(owner.up(&world, &NO_FLAGS), "conflict: compose.yaml");
+
+    assert_eq!(owner.up(&world, &json!({"useLocal": true})), "updated");
+    assert_eq!(owner.up(&world, &NO_FLAGS), "unchanged");
 }

@@ -405,9 +405,10 @@ impl ReconcilePlan<'_> {
         let mut request =
             demand(placed_as.as_ref().unwrap_or(source), data.id.clone(), trial.is_some());
         let bound_to = self.binding(source, &vacancy, moves_from.is_some())?;
-        request.excludes.extend(moves_from.clone());
         let crashed_on = self.nodes_left_by(old.as_ref().filter(|_| moves_from.is_some()));
-        request.excludes.extend(crashed_on.iter().map(|one| one.node.clone()));
+        request
+            .excludes
+            .extend(moves_from.iter().chain(crashed_on.iter().map(|one| &one.node)).cloned());
         mark(&mut request, spec, batch.has_loss || old.is_some())?;
         if let Some(node) = &bound_to {
             pin_to(&mut request, node);
@@ -430,8 +431,8 @@ impl ReconcilePlan<'_> {
             Some(_) => before.and_then(|before| self.predecessor(before)),
             None => before,
         };
-        let succeeds = succeeds.map(|row| row.id.clone());
         let trial = trial.map(|trial| Trial { reset_at_ms: self.now_ms, ..trial });
+        let Vacancy { stopped, image_data, .. } = vacancy;
         let row = InstanceRow {
             instance: data.into(),
             name,
@@ -441,17 +442,12 @@ impl ReconcilePlan<'_> {
             tenant: self.workload.spec.tenant.clone(),
             version: source.version,
             restarts: self.workload.restarts,
-            trial: if vacancy.stopped { None } else { trial },
+            trial: trial.filter(|_| !stopped),
             lease: None,
-            ops: Ops {
-                stopped: vacancy.stopped,
-                image_data: vacancy.image_data,
-                crashed_on,
-                ..Ops::default()
-            },
+            ops: Ops { stopped, image_data, crashed_on, ..Ops::default() },
             moving: None,
             replaces: if moves_from.is_some() { old.clone() } else { None },
-            succeeds,
+            succeeds: succeeds.map(|row| row.id.clone()),
             bound_to,
             priority: spec.priority,
             created_at_ms: self.wall_ms,

@@ -1,10 +1,16 @@
 //! Decides whether a command may send a checkout's files to an app, which is a deploy in all but name.
 
+use std::{collections::BTreeMap, fs};
+
 use palisade_client::Call;
-use palisade_compose::checkout::Choice;
+use palisade_compose::checkout::{Choice, Side, Verdict, group_of_file};
 use serde_json::json;
 
-use super::{Mounts, State, find::Mount, replaced::DataDirectory};
+use super::{
+    Mounts, State,
+    find::{Kind, Mount},
+    replaced::DataDirectory,
+};
 use crate::{
     commands::{
         app::{
@@ -13,11 +19,14 @@ use crate::{
         },
         uploads::{
             abridged,
-            exchange::{Mention, Outgoing, is_ignored_file},
+            exchange::{Mention, Outgoing, group_of_directory, is_ignored_file},
         },
     },
     output::{Exit, Failure, Outcome},
 };
+
+/// Of a file whose text the cluster keeps.
+const TEXT_BYTES_MAX: usize = 16 * 1024;
 
 impl<'a> Mounts<'a> {
     /// Refuses what must not be sent, drops from `states` what the user keeps as deployed, and records the rest.
@@ -29,10 +38,12 @@ impl<'a> Mounts<'a> {
         if self.all.is_empty() && self.changed_copies.is_empty() {
             return Ok(());
         }
-        let scope = self.target.defaults(self.client).await?.checkout_scope.unwrap_or_default();
+        let defaults = self.target.defaults(self.client).await?;
+        let scope = defaults.checkout_scope.unwrap_or_default();
 
-        self.check_sender(states, &choice)?;
         let mut history = History::open(&self.directory, &scope, &self.target.name, choice);
+        self.withhold_settings(states, &mut history)?;
+        self.check_sender(states, &history.choice)?;
         for (mount, remote) in self.all.iter().filter(|(mount, _)| mount.is_writable) {
             let Some(volume) = self.volume_of(mount) else { continue };
             for (part, _) in &mount.places {
@@ -52,10 +63,61 @@ impl<'a> Mounts<'a> {
 
         if !self.changed(states).is_empty() {
             let call = Call::post(format!("{}/sent-files", self.target.path()));
-            let input = json!({ "commit": Commit::of(&self.directory) });
+            let mut input = json!({ "commit": Commit::of(&self.directory) });
+            if defaults.takes_ancestry {
+                input["files"] = json!(self.sent_copies(states));
+            }
             self.client.call(self.target.whose.say(call.json(input))).await?;
         }
         Ok(())
+    }
+
+    /// Drops from `states` the settings that a deploy has compared, unless this checkout's owner has changed them since.
+    fn withhold_settings(&self, states: &mut [State<'a>], history: &mut History) -> Outcome {
+        for ((mount, _), state) in self.all.iter().zip(states) {
+            let name = mount.shown.trim_start_matches("./");
+            let group = group_of_file(name);
+            match (&mount.kind, &mut *state) {
+                (Kind::Volume { name, .. }, State::Directory(found)) => {
+                    if found.0.withhold_settings(&group_of_directory(name), history) {
+                        found.1 = found.0.outgoing();
+                    }
+                }
+                (Kind::Text(deployed), State::File) if history.memory.knows(&group, name) => {
+                    let local = fs::read(&mount.source)?;
+                    let verdict = history.memory.compare(
+                        &group,
+                        name,
+                        Some(deployed.as_bytes()),
+                        Some(&local),
+                    );
+                    let is_untouched =
+                        verdict == Verdict::Untouched && !history.choice.named.contains(name);
+                    if is_untouched || history.choose(name, verdict)? == Side::Deployed {
+                        *state = State::Current;
+                    } else {
+                        history.note_sent_one(&group, name, &local);
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// By path, the read-only copies that change, each with its text if the cluster can keep that.
+    fn sent_copies(&self, states: &[State<'_>]) -> BTreeMap<&str, Option<String>> {
+        let mut copies = BTreeMap::new();
+        for ((mount, _), state) in self.all.iter().zip(states) {
+            let text = match mount.kind {
+                _ if !self.has_changes(mount, state) => continue,
+                Kind::Volume { .. } | Kind::Empty => continue,
+                Kind::Upload(_) => None,
+                Kind::Text(_) => fs::read_to_string(&mount.source).ok(),
+            };
+            copies.insert(mount.shown.as_str(), text.filter(|text| text.len() <= TEXT_BYTES_MAX));
+        }
+        copies
     }
 
     /// Changes come only from the deployed branch, unless the user chooses.

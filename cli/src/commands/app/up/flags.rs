@@ -1,7 +1,7 @@
 //! The flags that `palisade up` shares with `palisade compose`.
 
 use crate::commands::{
-    app::{checkout::ChoiceFlags, scale::Replicas},
+    app::{checkout::ChoiceFlags, remembered::DirectoryRoles, scale::Replicas},
     uploads::{BuildOn, DirectoryFlags},
 };
 
@@ -38,6 +38,11 @@ pub(in crate::commands::app) struct CreateFlags {
     /// Create new volumes even if they are external, or Docker Compose has this project's data on a node
     #[arg(long)]
     pub start_empty: bool,
+    /// Deploy even if this checkout lacks the commit that another has deployed from its branch
+    #[arg(long)]
+    pub older: bool,
+    #[command(flatten)]
+    pub roles: DirectoryRoles,
     #[command(flatten)]
     pub choice: ChoiceFlags,
     #[command(flatten)]

@@ -15,7 +15,7 @@ use crate::{
     commands::{
         app::{
             checkout::{ChoiceFlags, History},
-            clone, commit,
+            clone,
             compose_model::ComposeModel,
             data,
             down::{self, Removal, Volumes},
@@ -29,7 +29,7 @@ use crate::{
             source,
             wait::{Deploy, Report, Wait},
         },
-        responses::document::{Document, Source, Task, at_any_depth, secrets_in},
+        responses::document::{Document, Task, at_any_depth, secrets_in},
         spec_diff::Disclosure,
         uploads::{Build, ImageChoices, Mode, set_baselines},
     },
@@ -140,7 +140,7 @@ impl Request {
     ) -> Outcome<Option<Deploy>> {
         let mut selection = self.select(&project.document, &project.current)?;
         self.set_counts(&mut project.document, &selection)?;
-        self.limit_for_command(&mut project, &mut selection)?;
+        self.settle_origin(&mut project, &mut selection)?;
         self.check(client, &mut project).await?;
         Box::pin(self.data.add_to(session, client, &mut project, self.wait.dry_run)).await?;
         if self.is_partial {
@@ -205,34 +205,6 @@ impl Request {
             healthy,
             history,
         }))
-    }
-
-    /// The dependencies of `run` change no remembered flag. A checkout that may not send files only starts them.
-    fn limit_for_command(&self, project: &mut Project, selection: &mut Selection) -> Outcome {
-        if !self.only_dependencies || !project.current.is_up() {
-            return Ok(());
-        }
-        if let Some(flags) = project.document.get_mut("flags") {
-            *flags = Value::Null;
-        }
-        if project.history.as_ref().is_none_or(|history| history.choice.use_local) {
-            return Ok(());
-        }
-
-        let app = &project.current;
-        let source = Document::of(&project.document).source;
-        let is_deployer = Source::is_same_checkout(source.as_ref(), app.source.as_ref());
-        let directory = self.project.directory()?;
-        let Some(why) = commit::objection(&directory, app.commit.as_ref(), is_deployer) else {
-            return Ok(());
-        };
-        if !selection.chosen(&project.document).is_empty() {
-            output::say(format!("note: the dependencies stay as they are deployed, because {why}"));
-        }
-        selection.keep_deployed(app);
-        project.document["source"] = json!(app.source);
-        project.document["commit"] = json!(app.commit);
-        Ok(())
     }
 
     /// Tells the checkout's history that its inputs are about to be deployed, and returns it for the deploy's end.

@@ -7,7 +7,7 @@ use palisade_mirror::{
     merge::Merge,
 };
 
-use super::{Compared, Remote, is_ignored, warn_of_kept, zones::Zones};
+use super::{Compared, KeptSettings, Remote, is_ignored, warn_of_kept, zones::Zones};
 use crate::{commands::uploads::DirectoryFlags, output::Outcome};
 
 /// What a comparison adds to the node's own.
@@ -21,6 +21,8 @@ pub(in crate::commands::uploads) struct Prepared {
     pub harmless: BTreeSet<String>,
     /// Files that the directory no longer has, and that the deploy must not delete.
     pub kept: BTreeSet<String>,
+    /// The deployed settings that take the place of the directory's.
+    pub settings: KeptSettings,
     /// The volume's files that are neither this checkout's nor a deploy's. `None` if the node has not listed them.
     foreign: Option<BTreeSet<String>>,
 }
@@ -90,6 +92,7 @@ impl Compared<'_> {
             is_ahead,
             harmless: plan.expected.into_keys().collect(),
             kept: plan.kept.into_iter().collect(),
+            settings: KeptSettings::default(),
             foreign: Some(sides.foreign().cloned().collect()),
         })
     }

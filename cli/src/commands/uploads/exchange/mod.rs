@@ -3,6 +3,7 @@
 mod deploy;
 mod fetched;
 mod plan;
+mod settings;
 #[cfg(test)]
 mod tests;
 mod zones;
@@ -28,7 +29,10 @@ use palisade_tunnel::{PROTOCOL, Role, Tunnel};
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 
-pub(super) use self::deploy::Prepared;
+pub(super) use self::{
+    deploy::Prepared,
+    settings::{KeptSettings, settings_in},
+};
 use self::{
     fetched::FetchedFiles,
     plan::{Sides, is_incidental},
@@ -36,6 +40,7 @@ use self::{
 };
 pub(in crate::commands) use self::{
     plan::{Mention, Outgoing},
+    settings::group_of_directory,
     zones::is_placeholder,
 };
 use super::{

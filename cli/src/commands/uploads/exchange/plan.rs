@@ -105,6 +105,9 @@ pub(super) struct Incoming {
     pub unclear: Vec<String>,
 }
 
+/// The content of a file in a copy, as in a listing. It has none if the copy lacks it.
+pub(super) struct DeployedFile<'a>(pub Option<&'a str>);
+
 enum Verdict {
     Send,
     /// Both sides have it already.
@@ -200,6 +203,19 @@ impl Sides {
             Some(content) => content.as_deref(),
             None => self.remote.sent.files.get(path).map(String::as_str),
         }
+    }
+
+    /// What the copy has of a setting. `None` stands for a file that a service or this checkout's commands have
+    /// written, which the other rules protect.
+    pub fn deployed_setting(&self, path: &str) -> Option<DeployedFile<'_>> {
+        let now = content(&self.remote.entries, path);
+        let sent = self.remote.sent.files.get(path).map(String::as_str);
+        let is_compared = !is_written(&self.remote, path) && !self.is_own(path);
+        is_compared.then_some(DeployedFile(if now.is_none() || is_same(sent, now) {
+            sent
+        } else {
+            now
+        }))
     }
 
     pub fn written(&self) -> impl Iterator<Item = &String> {

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use super::Request;
 use crate::{
     clones::create::DataFrom,
-    commit::Commit,
+    commit::{Ancestry, Commit},
     document::{After, Document, Network, Source, StepEntry, VolumeEntry, Written},
     methods::images,
     origin::Flags,
@@ -77,6 +77,9 @@ pub struct DeployApp {
     /// The commit that it comes from, for the app's history.
     #[serde(default)]
     commit: Option<Commit>,
+    /// With this, the deploy is refused if its commit is behind the one that another checkout has deployed.
+    #[serde(default)]
+    pub(super) ancestry: Option<Ancestry>,
     /// The flags that chose its files. Default: as before.
     #[serde(default)]
     flags: Option<Flags>,

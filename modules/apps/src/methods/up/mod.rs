@@ -26,6 +26,7 @@ use self::{
 use crate::{
     admit::DeployPlan,
     clones::refresh,
+    commit::Ancestry,
     copies, deploy,
     differences::{self, Difference},
     effects,
@@ -48,7 +49,11 @@ use crate::{
 
 pub fn up(cx: &MethodContext, tx: &mut Tx, mut input: DeployApp) -> Result<Changed> {
     let (record_id, data_from) = (input.record.take(), input.data_from.take());
+    let ancestry = input.ancestry.take();
     let mut request = input.into_request();
+    if let Some(ancestry) = &ancestry {
+        check_not_behind(cx, tx, &request, ancestry)?;
+    }
     if !cx.dry_run && !request.assumed.is_empty() {
         return Err(Error::new(Code::InvalidInput, "assumeSecrets is only for a dry run")
             .hint("create the secrets, and omit the field"));
@@ -73,6 +78,25 @@ pub fn up(cx: &MethodContext, tx: &mut Tx, mut input: DeployApp) -> Result<Chang
         Some(data) => data.deploy(cx, tx, request),
         None => start(cx, tx, request),
     }
+}
+
+/// Whoever has deployed last may go back, as after an amend or a reset.
+fn check_not_behind(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    request: &Request,
+    ancestry: &Ancestry,
+) -> Result<()> {
+    let row = AppRow::read_or_new(tx, &request.tenant, &request.app)?;
+    let is_same_checkout =
+        row.source.as_ref().zip(request.source.as_ref()).is_some_and(|(theirs, own)| {
+            !own.folder_id.is_empty() && own.folder_id == theirs.folder_id
+        });
+    let last = row.last_deploy(tx.view())?.filter(|_| !is_same_checkout);
+    let Some((own, last)) = request.commit.as_ref().zip(last) else { return Ok(()) };
+
+    let by = super::display_name(&cx.context, tx.view(), &last.created_by, &row.tenant)?;
+    last.present_commit().map_or(Ok(()), |deployed| own.check_not_behind(ancestry, &deployed, &by))
 }
 
 /// Reads a document that the cluster has converted, with the checks of one that a client sends.
