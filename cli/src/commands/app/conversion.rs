@@ -131,6 +131,15 @@ pub(super) enum Converted {
     Denied,
 }
 
+impl Converted {
+    pub const fn why_unkept(&self) -> Option<&'static str> {
+        match self {
+            Self::NotKept(why) => Some(why),
+            Self::Kept(_) | Self::Denied => None,
+        }
+    }
+}
+
 /// A project whose mounted files are too large for the cluster to keep has them uploaded.
 pub(super) async fn in_cluster(
     client: &Client,
@@ -140,7 +149,7 @@ pub(super) async fn in_cluster(
     history: &mut History,
 ) -> Outcome<Converted> {
     let whole = Box::pin(convert(client, target, (files, options), wishes, history)).await?;
-    if !matches!(whole, Converted::NotKept(_)) {
+    if whole.why_unkept().is_none() {
         return Ok(whole);
     }
     let options = Options { uploads_mounted_files: true, ..options.clone() };

@@ -134,10 +134,7 @@ impl ProjectFlags {
             let converted = self
                 .convert_in(client, &target, (&files, &options), &defaults, &mut history)
                 .await?;
-            if let Converted::NotKept(why) = converted {
-                conversion::warn_of_unkept(why);
-                uncompared = Some(why);
-            }
+            uncompared = converted.why_unkept().inspect(|why| conversion::warn_of_unkept(why));
             let (mut app, kept) = self.app_of(converted, (&files, &options))?;
             record = kept;
             super::stored::check(client, self, &specs.header, &options, &target, &current, &app)
@@ -160,12 +157,7 @@ impl ProjectFlags {
         add_tenant(&mut document, &target);
         self.add_network(&mut document, &defaults)?;
         add_source(&mut document, &files, &current);
-        if let Some(original) = original {
-            document["copyOf"] = json!(original.name);
-        }
-        if let Some(record) = &record {
-            document["record"] = json!(record.id);
-        }
+        add_references(&mut document, original.as_ref(), record.as_ref());
 
         let mut deployed = Value::Null;
         if compose.is_some() && current.exists() {
@@ -464,6 +456,16 @@ async fn deployed_document(client: &Client, target: &Target) -> Outcome<Value> {
 fn add_tenant(document: &mut Value, target: &Target) {
     if let Some(tenant) = &target.whose.tenant {
         document["tenant"] = json!(palisade_contract::scope::stored(tenant));
+    }
+}
+
+/// Names the app of which it is a copy, and the record that it comes from.
+fn add_references(document: &mut Value, original: Option<&Target>, record: Option<&Record>) {
+    if let Some(original) = original {
+        document["copyOf"] = json!(original.name);
+    }
+    if let Some(record) = record {
+        document["record"] = json!(record.id);
     }
 }
 

@@ -79,8 +79,9 @@ impl<'a> Mounts<'a> {
             let group = group_of_file(name);
             match (&mount.kind, &mut *state) {
                 (Kind::Volume { name, .. }, State::Directory(found)) => {
-                    if found.0.withhold_settings(&group_of_directory(name), history) {
-                        found.1 = found.0.outgoing();
+                    let (compared, plan) = &mut **found;
+                    if compared.withhold_settings(&group_of_directory(name), history) {
+                        *plan = compared.outgoing();
                     }
                 }
                 (Kind::Text(deployed), State::File) if history.memory.knows(&group, name) => {
