@@ -139,7 +139,12 @@ fn every_module_says_what_it_is() {
 fn tests_report_a_skip_only_through_the_helper() {
     let words = [["var_os(\"C", "I\")"], ["var(\"C", "I\")"], ["\"skip", "ped: "]];
     let words = words.map(|parts| parts.concat());
-    let may_spell_it = ["agent/test-engine/src/skip.rs", "tests/product/tooling.rs"];
+    // The CLI reads the variable to tell a job's checkout from a person's.
+    let may_spell_it = [
+        "agent/test-engine/src/skip.rs",
+        "cli/src/commands/app/checkout.rs",
+        "tests/product/tooling.rs",
+    ];
     every(|name, text| {
         let is_checked = is_rust(name) && !may_spell_it.contains(&name);
         if is_checked { lines_with(text, &words) } else { vec![] }

@@ -145,6 +145,12 @@ impl Memory {
         has(&self.had) || has(&self.sent)
     }
 
+    /// Whether the checkout has a history of a group.
+    #[must_use]
+    pub fn knows_group(&self, group: &str) -> bool {
+        self.had.contains_key(group)
+    }
+
     /// Records groups that agree with the cluster, or whose deploy has succeeded.
     pub fn settle(&mut self, groups: &Hashes) {
         self.sent.retain(|group, _| !groups.contains_key(group));

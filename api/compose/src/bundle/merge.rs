@@ -29,7 +29,9 @@ pub struct Merged {
     pub conflicts: Vec<Finding>,
     /// The inputs that differ in the checkout, and stay as they are deployed.
     pub kept: BTreeSet<String>,
-    /// Those of them from which the client would choose what to read and build.
+    /// The variables that keep the value of an earlier `--var`.
+    pub repeated: BTreeSet<String>,
+    /// Those of both from which the client would choose what to read and build.
     pub kept_for_client: BTreeSet<String>,
     /// What the checkout is to remember.
     pub seen: Seen,
@@ -148,7 +150,8 @@ impl Bundle {
 
         let mut merged = merger.merged;
         let for_client = own.client_variables.into_keys();
-        merged.kept_for_client = for_client.filter(|name| merged.kept.contains(name)).collect();
+        let stays = |name: &String| merged.kept.contains(name) || merged.repeated.contains(name);
+        merged.kept_for_client = for_client.filter(stays).collect();
         merged
     }
 }
@@ -255,7 +258,7 @@ impl Merger<'_> {
                 || self.checkout.choice.named.contains(name);
             if !is_replaced && !CLIENT_SETTINGS.contains(&name.as_str()) {
                 bundle.variables.insert(name.clone(), value.clone());
-                self.merged.kept.insert(name.clone());
+                self.merged.repeated.insert(name.clone());
             }
         }
     }

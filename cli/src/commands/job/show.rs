@@ -105,7 +105,7 @@ pub(in crate::commands) fn failed_on(step: &StepRecord) -> Option<String> {
     let counts = step.output.get("failedOn")?.as_object()?;
     let nodes =
         Vec::from_iter(counts.iter().map(|(node, count)| format!("{count} on {}", shown(node))));
-    Some(format!("earlier attempts that failed: {}", nodes.join(", ")))
+    Some(format!("earlier attempts that failed: {}; a retry avoids those nodes", nodes.join(", ")))
 }
 
 fn table(steps: &[StepRecord], wide: bool) -> Table {

@@ -67,6 +67,13 @@ fn pack_with(path: &Path, keeps_times: bool, update: Option<StandIns>) -> Outcom
         let mut packer =
             Packer { stand_ins, keeps_times, skips_unreadable_data, ..Packer::new(&file) };
         packer.add(path, Path::new(ROOT), &found)?;
+        // The directory lacks the files for which these stand.
+        for (name, stand_in) in std::mem::take(&mut packer.stand_ins) {
+            let Some(stand_in) = stand_in else { continue };
+            let found =
+                fs::symlink_metadata(&stand_in).map_err(|error| unreadable(&stand_in, &error))?;
+            packer.add(&stand_in, &Path::new(ROOT).join(name), &found)?;
+        }
         packer.archive.into_inner().and_then(|out| Ok(out.into_inner().map(drop)?))
     };
     written.and_then(|()| Archive::of(file)).map_err(|error| no_temporary_file(&error))
@@ -181,8 +188,9 @@ impl<'a> Packer<'a> {
         let children = self.append(path, name, found).map_err(|error| unreadable(path, &error))?;
         for child in children {
             let name = name.join(child.file_name());
-            let stand_in = name.strip_prefix(ROOT).ok().and_then(|path| self.stand_ins.get(path));
-            let Some(path) = stand_in.map_or_else(|| Some(child.path()), Clone::clone) else {
+            let stand_in =
+                name.strip_prefix(ROOT).ok().and_then(|path| self.stand_ins.remove(path));
+            let Some(path) = stand_in.unwrap_or_else(|| Some(child.path())) else {
                 continue;
             };
             let found = fs::symlink_metadata(&path).map_err(|error| unreadable(&path, &error))?;

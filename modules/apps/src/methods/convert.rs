@@ -186,6 +186,11 @@ fn explain(conversion: &mut Conversion, merged: &mut Merged, has_checkout: bool)
             "what is deployed stays, although this checkout differs: {names}; --use-local=NAME replaces one"
         ));
     }
+    for name in &merged.repeated {
+        conversion.warnings.push(format!(
+            "using --var {name} of an earlier deploy; `palisade env unset {name}` removes it"
+        ));
+    }
     // The client must not build with a value that the deploy does not have.
     for name in &merged.kept_for_client {
         conversion.client_variables.entry(name.clone()).or_default();

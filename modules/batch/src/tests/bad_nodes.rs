@@ -136,11 +136,7 @@ fn a_retry_waits_for_another_node_only_while_one_takes_work() {
     world.pass(1);
     let job = run(&world, "flaky", &json!({"retries": 1, "retryDelay": "1s"}));
     world.pass(10);
-    let step = first_step(&world, &job);
-    assert!(
-        step["message"].as_str().unwrap().ends_with("it avoids b, where it has failed"),
-        "{step}"
-    );
+    assert_eq!(world.job(&job)["finishedAt"], Value::Null);
 
     world.bench.nodes.change("a", |node| node.schedulable = false);
     world.pass(35);

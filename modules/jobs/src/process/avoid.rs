@@ -198,8 +198,6 @@ impl Step<'_> {
         self.avoid_failed_nodes(tx.view(), demand, retries)?;
         if !self.avoided.excluded.is_empty() {
             self.poll_within(REVIEW_MS);
-            let nodes = self.avoided.excluded.join(", ");
-            self.say(format!("{}; it avoids {nodes}, where it has failed", waiting.describe()));
         }
         // The view may lack what this transaction has done to it.
         let Some(process) = tx.get(&PROCESSES, &waiting.id().key())? else { return Ok(()) };

@@ -213,16 +213,18 @@ fn observe(cx: &Context, tx: &mut Tx, row: &mut Process, seen: &Seen) -> Result<
     };
     let code = exit.map(|exit| if exit.signal > 0 { 128 + exit.signal } else { exit.code });
     row.exit_code = code.filter(|code| *code >= 0);
-    row.has_not_started = has_not_started(&row.failure_code, exit);
+    row.has_not_started = has_not_started(row, exit);
     row.switch_off(cx, tx, &why, true)
 }
 
 /// Whether a failure is that of a node which could not start the program. In doubt, the program has run.
-fn has_not_started(failure_code: &str, exit: Option<&Exit>) -> bool {
+fn has_not_started(row: &Process, exit: Option<&Exit>) -> bool {
+    let failure_code = row.failure_code.as_str();
     match exit {
         // Another node would wait for the same client.
         _ if failure_code.is_empty() || failure_code == "CLIENT_MISSING" => false,
-        None => true,
+        // An engine that is down reports no exit of a container that has run.
+        None => !row.has_log,
         Some(exit) => {
             exit.code < 0 && exit.signal == 0 && !MAY_FOLLOW_START.contains(&failure_code)
         }

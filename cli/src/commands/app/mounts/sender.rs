@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fs};
 
 use palisade_client::Call;
-use palisade_compose::checkout::{Choice, Side, Verdict, group_of_file};
+use palisade_compose::checkout::{Choice, Side, group_of_file};
 use serde_json::json;
 
 use super::{
@@ -19,7 +19,7 @@ use crate::{
         },
         uploads::{
             abridged,
-            exchange::{Mention, Outgoing, group_of_directory, is_ignored_file},
+            exchange::{Mention, Outgoing, group_of_directory, is_ignored_file, warn_of_withheld},
         },
     },
     output::{Exit, Failure, Outcome},
@@ -84,7 +84,7 @@ impl<'a> Mounts<'a> {
                         *plan = compared.outgoing();
                     }
                 }
-                (Kind::Text(deployed), State::File) if history.memory.knows(&group, name) => {
+                (Kind::Text(deployed), State::File) if history.memory.knows_group(&group) => {
                     let local = fs::read(&mount.source)?;
                     let verdict = history.memory.compare(
                         &group,
@@ -92,12 +92,14 @@ impl<'a> Mounts<'a> {
                         Some(deployed.as_bytes()),
                         Some(&local),
                     );
-                    let is_untouched =
-                        verdict == Verdict::Untouched && !history.choice.named.contains(name);
-                    if is_untouched || history.choose(name, verdict)? == Side::Deployed {
-                        *state = State::Current;
-                    } else {
+                    let side = history.choice.side(name, verdict);
+                    if side == Some(Side::Local) {
                         history.note_sent_one(&group, name, &local);
+                        continue;
+                    }
+                    *state = State::Current;
+                    if side.is_none() {
+                        warn_of_withheld(name, verdict);
                     }
                 }
                 _ => {}

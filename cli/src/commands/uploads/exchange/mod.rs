@@ -40,7 +40,7 @@ use self::{
 };
 pub(in crate::commands) use self::{
     plan::{Mention, Outgoing},
-    settings::group_of_directory,
+    settings::{group_of_directory, warn_of_withheld},
     zones::is_placeholder,
 };
 use super::{

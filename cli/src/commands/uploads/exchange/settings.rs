@@ -16,12 +16,20 @@ use crate::{
         app::checkout::{History, is_ci},
         uploads::{engine::no_temporary_file, ignored::ignored_files, index::list, pack::StandIns},
     },
-    output::{Exit, Failure, Outcome},
+    output::{self, Exit, Failure, Outcome},
 };
 
 /// The group of a directory's settings in a checkout's history. `volume` is a short name.
 pub(in crate::commands) fn group_of_directory(volume: &str) -> String {
     format!("directory {volume}")
+}
+
+/// For a setting that a command does not send, although its owner has changed it.
+pub(in crate::commands) fn warn_of_withheld(path: &str, verdict: Verdict) {
+    output::warn(
+        output::Harmless,
+        format!("{path} is not sent, because it {}; --use-local sends it", verdict.reason()),
+    );
 }
 
 /// The settings in a directory: the project's, and the single files that Git ignores.
@@ -89,7 +97,7 @@ impl Compared<'_> {
         history: &History,
         listing: &mut Listing,
     ) -> Outcome<KeptSettings> {
-        let mut kept = Vec::new();
+        let mut kept = self.missing_settings(group, history);
         for path in settings.keys() {
             if let Some(verdict) = self.verdict(group, path, history)
                 && history.choose(path, verdict)? == Side::Deployed
@@ -129,19 +137,53 @@ impl Compared<'_> {
         Ok(KeptSettings { stand_ins, _directory: Some(directory) })
     }
 
-    /// For a command: leaves out the settings that a deploy has compared, unless only this checkout has changed them
-    /// since. Returns whether it leaves out any.
+    /// Those of the paths that are single files which Git ignores.
+    fn ignored_among(&self, mut paths: Vec<&String>) -> Vec<String> {
+        if !paths.is_empty() {
+            let zones = Zones::read(&self.root, paths.iter().copied());
+            paths.retain(|path| matches!(zones.of(path), Zone::File(_)));
+        }
+        paths.into_iter().cloned().collect()
+    }
+
+    /// The deployed settings that this checkout has never had, as in a fresh clone.
+    fn missing_settings(&self, group: &str, history: &History) -> Vec<String> {
+        let is_missing = |path: &&String| {
+            !self.sides.local.contains_key(*path)
+                && !history.memory.knows(group, path)
+                && self.sides.deployed_setting(path).is_some()
+                && self.sides.remote.entries.get(*path).is_some_and(|entry| entry.bytes > 0)
+                && self.root.join(path).parent().is_some_and(Path::is_dir)
+        };
+        self.ignored_among(self.sides.remote.sent.files.keys().filter(is_missing).collect())
+    }
+
+    /// For a command: leaves out the settings, unless only this checkout has changed them since its last deploy. Returns
+    /// whether it leaves out any.
     pub(in crate::commands) fn withhold_settings(
         &mut self,
         group: &str,
         history: &mut History,
     ) -> bool {
-        let known =
-            self.sides.differences().into_iter().filter(|path| history.memory.knows(group, path));
+        if !history.memory.knows_group(group) {
+            return false;
+        }
+        let (known, others): (Vec<_>, Vec<_>) = self
+            .sides
+            .differences()
+            .into_iter()
+            .partition(|path| history.memory.knows(group, path));
+        let mut settings = self.ignored_among(others);
+        settings.extend(known.into_iter().cloned());
+
         let mut withholds = false;
-        for path in Vec::from_iter(known.cloned()) {
+        for path in settings {
             let Some(verdict) = self.verdict(group, &path, history) else { continue };
-            if history.choice.side(&path, verdict) != Some(Side::Local) {
+            let side = history.choice.side(&path, verdict);
+            if side.is_none() {
+                warn_of_withheld(&path, verdict);
+            }
+            if side != Some(Side::Local) {
                 self.assume_deployed(&path);
                 withholds = true;
             } else if let Some(content) =
