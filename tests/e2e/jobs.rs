@@ -121,7 +121,8 @@ fn updates_in_place(dev: &Dev) {
     until("the builds are removed", || {
         let volumes: Vec<_> =
             entries(dev.dir()).flat_map(|node| entries(node.join("volumes"))).collect();
-        (volumes.len() == 1).then_some(())
+        // The service's volume stays, and so does the example pipeline's workspace, in the trash.
+        (volumes.len() == 2).then_some(())
     });
 }
 
