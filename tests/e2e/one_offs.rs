@@ -63,7 +63,7 @@ fn a_service_on_docker_takes_commands_and_files() {
     until("only the service's volumes", || {
         (list(&dev.json(&["volume", "ls"]), "").len() == 2).then_some(())
     });
-    palisade(&dev, "run web ls -l").ends(2).says(&["palisade compose run"]);
+    palisade(&dev, "run web ls -l").ends(2).says(&["palisade app run"]);
     compose_controls_it(&dev);
     palisade(&dev, "down --volumes").ok();
 }
