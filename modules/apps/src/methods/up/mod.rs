@@ -80,7 +80,7 @@ pub fn up(cx: &MethodContext, tx: &mut Tx, mut input: DeployApp) -> Result<Chang
     }
 }
 
-/// Whoever has deployed last may go back, as after an amend or a reset.
+/// The checkout that made the last deploy is not checked, so it can deploy after an amend or a reset.
 fn check_not_behind(
     cx: &MethodContext,
     tx: &mut Tx,
